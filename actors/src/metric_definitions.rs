@@ -65,11 +65,14 @@ pub fn histogram(first: f64, buckets: u16) -> Histogram {
     Histogram::new(exponential_buckets(first, 2.0, buckets))
 }
 
-/// Returns counters that all start at zero, so that a rate also shows a code's first warning.
-fn warning_counters() -> Family<Label, Counter> {
+/// Returns counters that all start at zero, so that a rate also shows their first increase.
+fn counters_from_zero(
+    label: &'static str,
+    values: impl IntoIterator<Item = &'static str>,
+) -> Family<Label, Counter> {
     let counters = Family::<Label, Counter>::default();
-    for code in known_codes().chain([OTHER_CODE]) {
-        counters.get_or_create(&[("code", code)]).inc_by(0);
+    for value in values {
+        counters.get_or_create(&[(label, value)]).inc_by(0);
     }
     counters
 }
@@ -82,9 +85,10 @@ metrics! {
         pub instances_awake: Gauge = "agent_instances_awake", "Instances running on this node's hosts";
         pub instances_waiting: Gauge = "agent_instances_waiting",
             "Instances of this node that wait for a host";
-        pub work_events: Family<Label, Counter> = "work_events", "Work queue events, by kind";
+        pub work_events: Family<Label, Counter> = "work_events", "Work queue events, by kind",
+            counters_from_zero("event", ["held"]);
         pub task_warnings: Family<Label, Counter> = "task_warnings", "Warnings stored with tasks, by code",
-            warning_counters();
+            counters_from_zero("code", known_codes().chain([OTHER_CODE]));
         pub work_rounds: Counter = "work_rounds", "Work queue transactions";
         pub joins: Gauge = "joins", "Joined topics now";
         pub joins_total: Family<Label, Counter> = "join_attempts", "Joins by outcome";

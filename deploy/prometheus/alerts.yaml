@@ -106,7 +106,7 @@ groups:
           severity: critical
         annotations:
           summary: "A failover of the database has lost acknowledged writes"
-          description: "Affected tasks restart or fail. Recent messages, payments, revocations and erasures may be missing: repeat the last two. A synchronous standby prevents this."
+          description: "Affected tasks are held or fail. Recent messages, payments, revocations and erasures may be missing: repeat the last two. A synchronous standby prevents this."
 
       - alert: MusterCommitsPossiblyLost
         expr: max by (job) (muster_store_commits_lost{certainty="possible"}) > 0
@@ -254,12 +254,20 @@ groups:
           description: "They have been pending, or without their provider, for limits.provider_absent_ms. The console lists them; its page Queues shows whether workers are missing, busy, or of another owner or version."
 
       - alert: MusterTasksNeedRepair
-        expr: sum by (job, namespace, kubernetes_namespace, app_kubernetes_io_instance, code) (increase(muster_task_warnings_total{code=~"cleanup_failed|cleanup_skipped|undo_not_run|possible_loss"}[15m])) > 0
+        expr: sum by (job, namespace, kubernetes_namespace, app_kubernetes_io_instance, code) (increase(muster_task_warnings_total{code=~"cleanup_failed|cleanup_skipped|undo_not_run"}[15m])) > 0
         labels:
           severity: warning
         annotations:
           summary: "Tasks have got the warning {{ $labels.code }}"
-          description: "A cleanup or an undo has not run to its end, or a task's records may be lost. Each task's warning says what to check."
+          description: "A cleanup or an undo has not run to its end. Each task's warning says what to check."
+
+      - alert: MusterTasksHeld
+        expr: sum by (job, namespace, kubernetes_namespace, app_kubernetes_io_instance) (increase(muster_work_events_total{event="held"}[1h])) > 0
+        labels:
+          severity: warning
+        annotations:
+          summary: "Tasks have been held"
+          description: "Running them could repeat, skip or mismatch an effect. `muster tasks --status held` lists them with the cause."
 
       - alert: MusterDeliveriesLost
         expr: sum by (job, namespace, kubernetes_namespace, app_kubernetes_io_instance, kind) (increase(muster_deliveries_lost_total[15m])) > 0

@@ -1,12 +1,12 @@
 // The rules for lossy failovers. Commits that a failover lost may be missing, but never silently: the cluster reports the loss,
 // and each affected stream either continues without a hole or ends with an error. If a node crashed with the primary, and may
-// have been the only witness of a chunk, a warning on the task is enough. A pure function over events:
+// have been the only witness of a chunk, a hold and a mark on the task are enough. A pure function over events:
 //
 //   loss      from to crashed     the commits between these times may be lost; crashed: a node ended with the primary
 //   reported  by certain node     a node has reported a loss by its "log", a "metric" or an "alert"; not certain: as possible
 //   aborted   c s why             a provider or a reader was told that the task of stream s has failed
 //   restart   c s                 a reader was told to read stream s again from its start
-//   warned    s                   the task of stream s has completed with the warning that it may have lost commits
+//   warned    s                   the task of stream s has completed with the mark that it may have lost commits
 
 import { covered, faultSpans } from "./spans.mjs";
 

@@ -6,6 +6,7 @@
 
 import { mkdirSync, writeFileSync } from "node:fs";
 import path from "node:path";
+import { releaseAll } from "../harness/holds.mjs";
 import { storedChunks } from "../harness/packed.mjs";
 import { sleep } from "../harness/server.mjs";
 import { check, report } from "./checker.mjs";
@@ -34,6 +35,7 @@ const END_MS = { acknowledged: 60_000, told: 60_000, watched: 20_000, audited: 9
 export class Run {
   #faults = new Map();
   #number = 0;
+  #hasFailedOver = false;
   /** The nodes that never return. */
   #removed = new Set();
   skipped = [];
@@ -456,6 +458,7 @@ export class Run {
     await replace(postgres, network);
     if (postgres.child.alive) this.cluster.watch(postgres.child);
     await this.#service("postgres", { what: "start" });
+    this.#hasFailedOver = true;
     return true;
   }
 
@@ -539,6 +542,8 @@ export class Run {
   /** What is looked at all the time. */
   #look() {
     this.monitor.probe();
+    // An operator releases the held tasks after a failover. The next look tries again if the cluster is still recovering.
+    if (this.#hasFailedOver) releaseAll(this.cluster.front).catch(() => {});
     for (const node of this.cluster.nodes.filter((one) => one.alive)) {
       node.noteMemory();
       this.note({ e: "memory", node: node.name, bytes: node.memoryMost * 1024 });

@@ -87,9 +87,9 @@ describe("conversations on a cluster", () => {
     await saga.begin(claim, 1, "charge");
     await saga.cancel(claim.task);
     const retry = (await saga.retry(claim.task)).data;
-    assert.ok(await saga.isHeld(retry.waiting_for_cleanup.task_id));
+    assert.ok(await saga.isWaiting(retry.waiting_for_cleanup.task_id));
     await saga.post(claim, "stopped", { results: [{ step: "/step:charge#1", result: 7 }] });
-    assert.ok(await saga.isHeld(retry.id));
+    assert.ok(await saga.isWaiting(retry.id));
     assert.equal((await saga.undo()).result, 7);
     assert.equal((await saga.worker.next()).task.id, retry.id);
   });

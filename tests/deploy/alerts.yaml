@@ -138,6 +138,7 @@ tests:
       - {series: 'muster_store_damaged_rows_total{job="muster", instance="a"}', values: "1x60"}
       - {series: 'muster_job_failures_total{job="muster", instance="a", name="deadlines"}', values: "0+1x60"}
       - {series: 'muster_task_warnings_total{job="muster", instance="a", code="cleanup_failed"}', values: "0x30 1x30"}
+      - {series: 'muster_work_events_total{job="muster", instance="a", event="held"}', values: "0x30 1x30"}
       - {series: 'muster_deliveries_lost_total{job="muster", instance="a", kind="webhook_events"}', values: "0x30 1x30"}
       - {series: 'muster_store_commits_lost{job="muster", instance="a", certainty="certain"}', values: "1x60"}
       - {series: 'muster_store_commits_lost{job="muster", instance="a", certainty="possible"}', values: "1x60"}
@@ -197,6 +198,7 @@ tests:
           - {labels: '{alertname="MusterStorePoolWaits"}', value: 1}
           - {labels: '{alertname="MusterStoreRefuses"}', value: 1}
           - {labels: '{alertname="MusterStreamMemory"}', value: 1}
+          - {labels: '{alertname="MusterTasksHeld"}', value: 1}
           - {labels: '{alertname="MusterTasksNeedRepair"}', value: 1}
           - {labels: '{alertname="MusterTasksStuck"}', value: 1}
           - {labels: '{alertname="MusterUsersAtQuota"}', value: 1}

@@ -71,8 +71,10 @@ test("an A2A server's last version of an artifact is the answer at every door", 
 
   const { completions } = doors.openai().chat;
   assert.equal((await completions.create(doors.completion("weather"))).choices[0].message.content, "Sunny.");
-  assert.match(await completions.stream(doors.completion("weather")).finalContent(), /^(Let me look\. )?Sunny\.$/);
-  assert.match(String(await warningsOf(site)), /^output_not_taken_back: The A2A server replaced/);
+  // The stream fails if the draft had been sent before the relay took it back.
+  const streamed = completions.stream(doors.completion("weather")).finalContent();
+  assert.match(await streamed.catch(({ code }) => code), /^(Sunny\.|stream_restarted)$/);
+  assert.deepEqual(await warningsOf(site), []);
 });
 
 /** Waits until the only cleanup of a task has completed. */

@@ -47,8 +47,8 @@ export async function sagaOf(fleet, { records = { reports_stops: true }, at = ()
       await act(undoer, "complete", claim);
       return claim.task.outcome.undoing;
     },
-    /** Whether a task is still held. A claim makes the server check the hold at once. */
-    async isHeld(id) {
+    /** Whether a task still waits for its prerequisite. A claim makes the server check that at once. */
+    async isWaiting(id) {
       const refusal = await fleet.refusal(agent, `POST /${id}/claim`);
       const { status, attempt } = await fleet.ok(fleet.owner, `GET /${id}`);
       return refusal !== undefined && status === "pending" && attempt === 0;

@@ -1,15 +1,16 @@
-// An asynchronous standby of PostgreSQL is promoted without the last commits. Each task that has lost one continues
-// consistently or fails clearly, and the other tasks are left alone.
+// An asynchronous standby of PostgreSQL is promoted without the last commits. Each task that has lost one is held
+// and then continues consistently, or fails clearly, and the other tasks are left alone.
 
 import assert from "node:assert/strict";
 import { describe, test } from "node:test";
 import { lossyFailover } from "../chaos/standby.mjs";
 import { onCluster } from "../harness/cluster.mjs";
+import { releaseAll } from "../harness/holds.mjs";
 import { Line } from "../harness/queues.mjs";
 import { until } from "../harness/server.mjs";
 import { metric } from "../harness/streams.mjs";
 import { openGate } from "./lib/long-running.mjs";
-import { answer, failureOf, Project, textOf } from "./lib/project.mjs";
+import { answer, Project, textOf } from "./lib/project.mjs";
 
 const LANGUAGES = ["python", "typescript", "rust"];
 const ONE_NODE = { count: 1, balancer: false, sparePort: true, set: ["queue.grace_ms=5000"] };
@@ -21,6 +22,10 @@ const stopAt = (gate) => [
   ["note", gate],
   ["gate", gate],
 ];
+
+/** Waits until a task is held, and returns the reason. */
+const holdReason = (read) =>
+  until("the task is held", async () => (await read().catch(() => null))?.hold?.reason, RECOVERY_MS);
 
 /** Starts tasks on one library's worker. Returns what to do while the standby lags, and what to check afterwards. */
 async function beginTasks(project) {
@@ -43,16 +48,18 @@ async function beginTasks(project) {
     },
     async check() {
       await openGate(project, "end");
-      assert.equal(await textOf(streaming), "1 2 3 4 ", project.language);
+      for (const task of [streaming, oneTry, silent, asking]) {
+        assert.equal(await holdReason(() => project.record(task)), "commits_lost", project.language);
+        await project.server.ok("POST", `/api/v1/admin/tasks/${task.id}/release`, { token: project.owner.token });
+      }
+
+      for (const task of [streaming, oneTry]) assert.equal(await textOf(task), "1 2 3 4 ", project.language);
       assert.equal((await project.get(`/tasks/${streaming.id}/steps`)).length, 4);
       await silent.result();
-      assert.equal((await project.record(silent)).warnings[0].code, "commits_lost", project.language);
       assert.equal((await project.get(`/tasks/${silent.id}/steps`)).length, 1, project.language);
 
-      for (const task of [oneTry, asking]) {
-        await failureOf(task);
-        assert.equal((await project.record(task)).error.type, "commits_lost", project.language);
-      }
+      await answer(asking, true);
+      await asking.result();
 
       assert.equal(await textOf(unaffected), "1 2 ", project.language);
       const { attempt, possible_loss_at } = await project.record(unaffected);
@@ -92,7 +99,7 @@ describe("a failover that loses commits", { concurrency: true, timeout: 400_000 
   describe("together with the node", () => {
     const world = onCluster(ONE_NODE);
 
-    test("each library's worker reveals the loss, and a task without a witness gets a warning", async (t) => {
+    test("each library's worker reveals the loss, and a task without a witness is held", async (t) => {
       const { cluster, one: node } = world;
       const projects = await Promise.all(LANGUAGES.map((language) => Project.open(t, node, language)));
       const runs = await Promise.all(projects.map(beginTasks));
@@ -113,14 +120,17 @@ describe("a failover that loses commits", { concurrency: true, timeout: 400_000 
 
       const complete = ({ id }) =>
         node.request("PUT", `/api/v1/tasks/${id}/complete`, { key: raw.worker.key, body: { output: 1 } });
-      const hasWarning = async (task) => (await raw.read(task)).possible_loss_at !== undefined;
-      await until("the task whose ending nobody remembers warns", () => hasWarning(ended), RECOVERY_MS);
+      assert.equal(await holdReason(() => raw.read(ended)), "possible_loss");
 
       // No node has survived, and a worker's evidence decides only about the worker's own tasks.
       for (const task of [leased, direct]) {
-        assert.equal((await complete(task)).status, 200);
-        assert.ok(await hasWarning(task));
+        assert.ok((await complete(task)).error);
+        assert.equal(await holdReason(() => raw.read(task)), "possible_loss");
       }
+
+      await releaseAll(node);
+      assert.ok((await complete(direct)).data.possible_loss_at);
+      assert.ok((await raw.call(raw.worker, "POST", `/${leased.id}/claim`, {})).attempt > 1_000);
     });
   });
 
@@ -169,14 +179,16 @@ describe("a failover that loses commits", { concurrency: true, timeout: 400_000 
       });
 
       for (const task of [cancelled, cancelledDirect]) await raw.reaches(task, "cancelled");
-      for (const task of [streaming, ended.task]) await raw.reaches(task, "pending");
-      for (const task of [answered, notified, direct, unloaded]) {
+      for (const task of [streaming, ended.task, answered, notified, unclaimed])
+        assert.equal(await holdReason(() => raw.read(task)), "commits_lost");
+      for (const task of [direct, unloaded]) {
         await raw.reaches(task, "failed");
         assert.equal((await raw.read(task)).error.type, "commits_lost");
       }
 
       const isRevoked = ({ task }) => line.all("task.revoked").some(({ task_id }) => task_id === task.id);
       await until("the lost claims are revoked", () => [lostClaim, uncreated].every(isRevoked), RECOVERY_MS);
+      await releaseAll(node);
       assert.ok((await call(worker, "POST", `/${unclaimed.id}/claim`, {})).attempt > 1_000);
       assert.equal((await line.say("complete", lostClaim, { output: 1 })).reason, "claim_lost");
 

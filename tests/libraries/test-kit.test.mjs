@@ -322,7 +322,7 @@ test("it says what is missing", async (t) => {
 });
 
 test("the same holds under pytest", async (t) => {
-  assert.equal(await pytest(t, ["tests/libraries/programs/test_kit.py"]), 18);
+  assert.equal(await pytest(t, ["tests/libraries/programs/test_kit.py"]), 19);
 });
 
 test("under pytest, the kit serves other owners' agents and compares the ledger", async (t) => {

@@ -26,6 +26,7 @@ const SEARCHES = [
   ["protocol/src/protocol_endpoints", /\b(?:permanent|error_event)\(\s*"(\w+)"/g, "malformed_response"],
   ["protocol/src/protocol_endpoints", /(-32_\d{3})/g, "-32009"],
   ["node/src/mcp", /(-32_\d{3})/g, "-32001"],
+  ["protocol/src/protocol_endpoints", /const (?:INTERRUPTED|TASK_HELD): &str = "(\w+)"/g, "task_held"],
   ["actors/src", /\bfailed_outcome\(\s*"(\w+)",/g, "interrupted"],
 ];
 
@@ -50,8 +51,11 @@ test("every error code in the sources has a row in the page of errors", () => {
 
 /** Like `SEARCHES`, for the codes of warnings. */
 const WARNING_SEARCHES = [
-  ["sdk/python/src", /\bWorkerWarning\(\s*"(\w+)"/g, "step_after_failure"],
-  ["sdk/typescript/src/worker/attempt", /\bcode: "(\w+)",\s*message:/g, "step_after_failure"],
+  ["sdk/python/src", /\.warn\(\s*"(\w+)"/g, "no_progress"],
+  ["sdk/typescript/src", /\battempt\.warn\(\s*"(\w+)"/g, "usage_missing"],
+  ["protocol/src", /\bfrom_server\(\s*"(\w+)"/g, "event_unread"],
+  ["actors/src", /\bfrom_server\(\s*"(\w+)"/g, "message_unhandled"],
+  ["protocol/src/protocol_endpoints/relay", /\bcode: "(\w+)"/g, "usage_missing"],
   ["protocol/src/admin", /"(no_worker\w*)"/g, "no_worker_price"],
 ];
 
@@ -63,9 +67,9 @@ test("every warning has a row in the page of warnings, and a series in the metri
     for (const code of codes) assert.ok(rows.includes(code), `add ${code} to docs/warnings.md`);
   }
 
-  const [knownCodes] = /const KNOWN_CODES[^;]+/.exec(read("protocol/src/tasks/record/warnings.rs"));
-  const counted = [...knownCodes.matchAll(/"(\w+)"/g)].map(([, code]) => code);
+  const table = read("protocol/src/tasks/record/warnings/codes.rs");
+  const counted = new Set([...table.matchAll(/^ +"(\w+)",$/gm)].map(([, code]) => code));
   // The reasons for which a task is queued are not stored, so the metric does not count them.
   const stored = rows.filter((code) => !code.startsWith("no_worker"));
-  assert.deepEqual(stored.sort(), counted.sort());
+  assert.deepEqual(stored.sort(), [...counted].sort());
 });

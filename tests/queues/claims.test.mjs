@@ -348,7 +348,7 @@ describe("claims", () => {
     assert.equal((await (await fleet.worker()).next()).attempt, 2);
   });
 
-  test("a task is warned if it keeps an earlier attempt's output because the node has forgotten the stream", async () => {
+  test("a worker must say whether an earlier attempt's output stays, if the node has forgotten the stream", async () => {
     const fleet = await world.fleet();
     const task = await fleet.give();
     const first = await fleet.worker();
@@ -360,11 +360,10 @@ describe("claims", () => {
     await world.server.startAgain();
 
     const second = await fleet.worker();
-    assert.deepEqual(await second.say("complete", await second.next()), {});
-    const { warnings } = await fleet.reaches(task, "completed");
-    assert.deepEqual(
-      warnings.map(({ code }) => code),
-      ["output_not_taken_back"],
-    );
+    const next = await second.next();
+    assert.equal((await second.say("complete", next)).reason, "invalid_payload");
+    await second.say("stream_chunk", next, { part: { type: "step" } });
+    assert.deepEqual(await second.say("complete", next), {});
+    await fleet.reaches(task, "completed");
   });
 });

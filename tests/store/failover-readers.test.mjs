@@ -3,6 +3,7 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import { lossyFailover } from "../chaos/standby.mjs";
+import { releaseAll } from "../harness/holds.mjs";
 import { cast, until } from "../harness/server.mjs";
 import { Connections, complete } from "../harness/streams.mjs";
 import { startWithClaimedTask } from "./lib/own-postgres.mjs";
@@ -53,6 +54,7 @@ test("a reader starts over on a stream that has regrown, unless a worker vouches
     await connections.close();
   }
 
+  await until("the task is held and released", () => releaseAll(server), VERDICT_WAIT_MS);
   await complete(server, provider, task);
   const events = await read(client, task, "", { accept: "text/event-stream", "last-event-id": "2" });
   assert.match(events.text, /stream\.restart.*"restored":true.*kept .*second .*third/s);

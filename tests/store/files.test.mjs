@@ -107,7 +107,7 @@ test("a backup beside a busy node has all that was acknowledged before, and anot
     );
     assert.ok(seqs.length >= before[n], `${seqs.length} of ${before[n]}`);
     const next = await restored.emit(task, provider, "it goes on");
-    assert.equal(next.error.code, "TASK_NOT_ACTIVE", "the provider cannot continue after the lost chunks");
+    assert.equal(next.error.code, "CLAIM_LOST", "the provider cannot continue after the lost chunks");
   }
 });
 

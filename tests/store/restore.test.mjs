@@ -5,16 +5,19 @@ import { cp, rename } from "node:fs/promises";
 import { register } from "node:module";
 import { test } from "node:test";
 import { UserClient } from "../../sdk/typescript/dist/react/user-client.js";
+import { list } from "../harness/admin.mjs";
 import { muster } from "../harness/cli.mjs";
 import { act, Chat } from "../harness/conversations.mjs";
+import { releaseAll } from "../harness/holds.mjs";
 import { Terminal } from "../harness/manual.mjs";
 import { Fleet } from "../harness/queues.mjs";
 import { App } from "../harness/realtime.mjs";
 import { Schedules } from "../harness/schedules.mjs";
 import { freshDatabase, Server, until } from "../harness/server.mjs";
 import { readByFetch } from "../harness/sse.mjs";
+import { sagaOf, UNDO } from "../harness/undos.mjs";
 import { openGate, step } from "../libraries/lib/long-running.mjs";
-import { Project, textOf, warningsOf } from "../libraries/lib/project.mjs";
+import { Project, textOf } from "../libraries/lib/project.mjs";
 
 // React is only a peer of the library, so it has to come from the tests' packages.
 const RESOLVE_REACT = `export const resolve = (name, context, next) =>
@@ -22,6 +25,7 @@ const RESOLVE_REACT = `export const resolve = (name, context, next) =>
 register(`data:text/javascript,${encodeURIComponent(RESOLVE_REACT)}`);
 const { Follower } = await import("../../sdk/typescript/dist/react/task.js");
 
+const HOUR_MS = 3_600_000;
 const PAGE = "docs/backup.md";
 const ON_POSTGRES = Boolean(process.env.TEST_MUSTER_STORE_URL);
 
@@ -45,6 +49,10 @@ async function operate(t, set) {
     fleet: await Fleet.make(server, open),
     backUp: () => paste(backUp),
     markRestored: async () => paste((await terminal.examples(PAGE, "Snapshots"))[0]),
+    async release() {
+      const [commands] = await terminal.examples(PAGE, "What happens to tasks");
+      await terminal.paste(`export MUSTER_URL='${server.url}' MUSTER_ADMIN_TOKEN='${server.adminToken}'\n${commands}`);
+    },
     async restore() {
       await server.kill();
       const url = await freshDatabase();
@@ -70,11 +78,11 @@ function shown(text, events) {
   return text;
 }
 
-const counting = (...numbers) => numbers.map((n) => step(`step ${n}`, ["note", `ran ${n}`], ["write", `${n} `]));
+const counting = (...numbers) => numbers.map((n) => step(`step ${n}`, ["note", `ran ${n}`], ["key"], ["write", `${n} `]));
 const SCRIPT = [...counting(1, 2), ["gate", "backup"], ...counting(3, 4), ["gate", "restore"], ...counting(5, 6)];
 
 test("each library's worker replays, and its readers start over", async (t) => {
-  const { server, backUp, restore } = await operate(t);
+  const { server, backUp, restore, release } = await operate(t);
   const hasSteps = (task, count) =>
     until(`${count} steps`, async () => (await task.steps()).filter((s) => s.status === "completed").length === count);
   const runs = await Promise.all(
@@ -101,6 +109,8 @@ test("each library's worker replays, and its readers start over", async (t) => {
   void new Follower(client, runs[0].task.id, page.signal, ({ task }) => texts.add((hook = task)?.text)).run();
   await until("the page has four words", () => texts.has("1 2 3 4 "));
   await restore();
+  for (const { task } of runs) assert.equal((await task.get()).hold.reason, "store_restored");
+  await release();
   for (const { project } of runs) await openGate(project, "restore");
   for (const { language, project, task, read } of runs) {
     await t.test(language, async () => {
@@ -108,7 +118,7 @@ test("each library's worker replays, and its readers start over", async (t) => {
       assert.equal((await task.steps()).length, 6);
       const timesRun = (n) => project.notes(task).filter((note) => note === `ran ${n}`).length;
       assert.deepEqual([1, 2, 3, 4].map(timesRun), [1, 1, 2, 2]);
-      assert.deepEqual(await warningsOf(task), ["store_restored"]);
+      assert.equal(new Set(project.notes(task).filter((note) => note.startsWith("key "))).size, 6);
       assert.deepEqual((await read).slice(1), [{ error: "restarted" }, "1 2 3 4 5 6 "]);
       assert.doesNotMatch(server.logs, /run `muster store mark-restored`/);
     });
@@ -129,13 +139,21 @@ test("no worker continues after the output that a restore has lost", async (t) =
   const late = await claimOf(fleet, agent, queued);
   const unknown = await claimOf(fleet, agent, await fleet.give());
   await restore();
+  for (const task of [queued, pending, begun, once.task]) {
+    assert.equal((await fleet.show(task)).hold.reason, "store_restored");
+    assert.ok(await fleet.refusal(agent, `POST /${task.id}/claim`));
+    assert.equal((await server.emit(task, agent, "while held")).error.code, "CLAIM_LOST");
+  }
+  assert.deepEqual(await fleet.ok(agent, "POST /claim"), []);
+  assert.equal(await releaseAll(server), 6);
+
   // Another process of the same agent is quicker than the one that had the task.
   const successor = await claimOf(fleet, agent, queued);
   const FAILED = ["TASK_NOT_ACTIVE", "failed", "store_restored"];
   for (const [name, { task, attempt }, ...expected] of [
     ["running in the backup", running, "CLAIM_LOST", "pending", undefined],
     ["claimed after the backup", late, "CLAIM_LOST", "in_progress", undefined],
-    ["running with one try", once, ...FAILED],
+    ["running with one try", once, "CLAIM_LOST", "pending", undefined],
     ["begun without a claim", { task: begun }, ...FAILED],
     ["pending for a provider without claims", { task: pending }, ...FAILED],
     ["created after the backup", unknown, "FORBIDDEN", undefined, undefined],
@@ -153,16 +171,44 @@ test("no worker continues after the output that a restore has lost", async (t) =
   await write(fleet, agent, { task: await fleet.ok(fleet.client, `POST /${begun.id}/retry`) }, "again");
 });
 
-test("a strict worker continues a restored task", async (t) => {
-  const { fleet, backUp, restore } = await operate(t);
-  const task = await fleet.give();
+test("work that was done after the backup waits for a release, and then has the same keys", async (t) => {
+  const { server, fleet, backUp, restore } = await operate(t, ["drills.enabled=true"]);
+  const saga = await sagaOf(fleet);
+  const { agent } = saga;
+  const order = await saga.claimed({ deadline_ms: 2 * HOUR_MS });
+  await saga.run(order, 1, "charge");
+  await act(saga.worker, "release", order, { events: { paid: 0 } });
+  for (const line of [saga.worker, saga.undoer]) line.close();
+  await new Schedules(fleet).set("billing", { after_ms: HOUR_MS });
+  const note = { to_agent_id: agent.id, type: "note", payload: {} };
+  await server.ok("POST", "/api/v1/messages", { key: fleet.client.key, body: note });
+
+  /** Makes Muster create the tasks for the schedule, the message and the undo. */
+  async function causeTasks() {
+    await server.ok("PUT", "/api/v1/agents/me", { key: agent.key, body: { handlers: { "on:note": {} } } });
+    await saga.cancel(order.task);
+    await server.advanceClock(HOUR_MS);
+  }
+  async function claimSeeds() {
+    const capabilities = [fleet.capability, "on:note", UNDO];
+    const worker = await fleet.worker({ agent, capabilities, slots: 3, records: { strict: true } });
+    const claims = [await worker.next(), await worker.next(), await worker.next()];
+    worker.close();
+    return Object.fromEntries(claims.map(({ task, key_seed }) => [task.capability, key_seed]));
+  }
+
   await backUp();
+  await causeTasks();
+  const lostSeeds = await claimSeeds();
   await restore();
-  const worker = await fleet.worker({ records: { strict: true } });
-  const claim = await worker.next();
-  await act(worker, "complete", claim);
-  const { status, warnings } = await fleet.show(task);
-  assert.deepEqual([status, warnings.map(({ code }) => code)], ["completed", ["store_restored"]]);
+  await server.advanceClock(3 * HOUR_MS);
+  assert.equal((await fleet.show(order.task)).status, "pending");
+  await causeTasks();
+
+  const held = () => list(server, fleet.owner, "tasks", { status: "held" });
+  await until("three tasks are held", async () => (await held()).length === 3);
+  assert.equal(await releaseAll(server), 3);
+  assert.deepEqual(await claimSeeds(), lostSeeds);
 });
 
 test("a reader starts over, even if the stream has grown past its position again", async (t) => {
@@ -178,6 +224,7 @@ test("a reader starts over, even if the stream has grown past its position again
   const { version } = await chat.ok("GET");
   await write(fleet, agent, await claimOf(fleet, agent, task), "No, ", "never ");
   await restore();
+  await releaseAll(server);
   const claim = await claimOf(fleet, agent, task);
   await write(fleet, agent, claim, "Yes, ", "do ", "it");
   await fleet.ok(agent, `PUT /${task.id}/complete`, { attempt: claim.attempt });
@@ -242,6 +289,7 @@ test("a restart keeps claims, unless the store was marked as restored", async (t
     return fleet.refusal(agent, `POST /${task.id}/renew`, { attempt });
   }
   assert.equal(await renewalAfter(markRestored), "CLAIM_LOST");
+  await releaseAll(server);
   assert.equal(await renewalAfter(() => {}), undefined);
 });
 
@@ -270,10 +318,9 @@ test("a copied folder and a worker that is ahead of it are reported", { skip: ON
   await until("the worker's warning", () => /WARN.*a worker has seen writes.*mark-restored/.test(server.logs));
 });
 
-test("a restored node reports what may be repeated or missing", async (t) => {
+test("a restored node holds or reports what may be repeated or missing", async (t) => {
   const OPEN_MAX = 4;
   const { server, fleet, backUp, restore } = await operate(t, [`queue.open_per_owner_max=${OPEN_MAX}`]);
-  const codesOf = ({ warnings = [] }) => warnings.map(({ code }) => code).filter((code) => code !== "no_worker");
 
   // A schedule stays due while its owner's queues are full.
   const schedules = new Schedules(fleet);
@@ -300,15 +347,15 @@ test("a restored node reports what may be repeated or missing", async (t) => {
     const overdue = await until("the run", async () => (await schedules.show("billing")).runs[0]);
     await schedules.set("later", { cron: "@yearly" });
     const manual = await schedules.ok("POST", "/later/run");
-    assert.deepEqual(codesOf(await fleet.show({ id: overdue.task_id })), ["store_restored"]);
-    assert.deepEqual(codesOf(await fleet.show({ id: manual.task_id })), []);
+    assert.equal((await fleet.show({ id: overdue.task_id })).hold.reason, "store_restored");
+    assert.equal((await fleet.show({ id: manual.task_id })).hold, undefined);
   });
 
   await t.test("a message for a handler", async () => {
     const newMessage = await send();
     await server.ok("PUT", "/api/v1/agents/me", { key: recipient.key, body: { handlers: { "on:note": {} } } });
-    assert.deepEqual(codesOf(await fleet.ok(recipient, `GET /${oldMessage.id}`)), ["store_restored"]);
-    assert.deepEqual(codesOf(await fleet.ok(recipient, `GET /${newMessage.id}`)), []);
+    assert.equal((await fleet.ok(recipient, `GET /${oldMessage.id}`)).hold.reason, "store_restored");
+    assert.equal((await fleet.ok(recipient, `GET /${newMessage.id}`)).hold, undefined);
   });
 
   await t.test("a realtime subscriber, also after another restart", async () => {

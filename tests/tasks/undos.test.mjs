@@ -97,7 +97,7 @@ describe("undos and ordered cleanups", () => {
     const retry = (await saga.retry(order)).data;
     assert.deepEqual(retry.waiting_for_cleanup, { task_id: recall.task_id, capability: UNDO });
     await saga.undo();
-    assert.ok(await saga.isHeld(retry.id));
+    assert.ok(await saga.isWaiting(retry.id));
 
     // A refused claim stores nothing, so the retry names the next cleanup at its next periodic check.
     const awaitedId = async () => (await saga.fleet.show(retry)).waiting_for_cleanup.task_id;
@@ -106,7 +106,7 @@ describe("undos and ordered cleanups", () => {
     const refunding = await saga.undoer.next();
     await act(saga.undoer, "release", refunding, { sleep_ms: 100_000 });
     await world.advance(100_000);
-    assert.ok(await saga.isHeld(retry.id));
+    assert.ok(await saga.isWaiting(retry.id));
     await saga.undo();
     await world.advance(30_000);
     const claim = await saga.worker.next();
@@ -123,7 +123,7 @@ describe("undos and ordered cleanups", () => {
     assert.equal(bulk.done, 1);
     const second = (await saga.retry(order)).data;
     assert.equal(second.retry_of, first.id);
-    assert.ok(await saga.isHeld(second.id));
+    assert.ok(await saga.isWaiting(second.id));
     await saga.undo();
     await saga.undo();
     assert.equal((await saga.worker.next()).task.id, second.id);
@@ -148,7 +148,7 @@ describe("undos and ordered cleanups", () => {
 
     await saga.fleet.ok(saga.agent, `POST /${refund.task.id}/retry`);
     const retry = (await saga.retry(order)).data;
-    assert.ok(await saga.isHeld(retry.id));
+    assert.ok(await saga.isWaiting(retry.id));
     assert.equal((await saga.undo()).result, "charge");
     assert.equal((await saga.worker.next()).task.id, retry.id);
     assert.equal((await saga.cleanups(order))[0].task_status, "completed");
@@ -204,7 +204,7 @@ describe("undos and ordered cleanups", () => {
     await saga.begin(claim, 1, "charge");
     await saga.cancel(claim.task);
     await world.advance(20_000);
-    assert.ok(await saga.isHeld(await firstUndoOf(saga, claim.task)));
+    assert.ok(await saga.isWaiting(await firstUndoOf(saga, claim.task)));
     await saga.post(claim, "stopped", { results: [{ step: record(1, "charge").key, result: 7 }] });
     assert.deepEqual(await saga.undo(), { step: "charge", key: "key of charge", finished: true, result: 7 });
     assert.deepEqual(await saga.warnings(claim.task), []);
@@ -216,7 +216,7 @@ describe("undos and ordered cleanups", () => {
     await saga.begin(claim, 1, "charge");
     await saga.post(claim, "stopping");
     await saga.fail(saga.worker, claim);
-    assert.ok(await saga.isHeld(await firstUndoOf(saga, claim.task)));
+    assert.ok(await saga.isWaiting(await firstUndoOf(saga, claim.task)));
     await saga.post(claim, "stopped");
     assert.equal((await saga.undo()).finished, false);
   });
@@ -257,7 +257,7 @@ describe("undos and ordered cleanups", () => {
     test(`an undo waits for a worker that lost its lease, if the task then ${ending}`, async () => {
       const { saga, task, claim } = await lostDuringCharge();
       await end(saga, task);
-      assert.ok(await saga.isHeld(await firstUndoOf(saga, task)));
+      assert.ok(await saga.isWaiting(await firstUndoOf(saga, task)));
       await saga.post(claim, "stopped");
       await saga.undo();
       assert.deepEqual(await saga.warnings(task), []);
@@ -295,7 +295,7 @@ describe("undos and ordered cleanups", () => {
     const { saga, task, claim } = await lostDuringCharge();
     await saga.post(claim, "stopping");
     await failByRest(saga, claim);
-    assert.ok(await saga.isHeld(await firstUndoOf(saga, task)));
+    assert.ok(await saga.isWaiting(await firstUndoOf(saga, task)));
   });
 
   test("an undo waits for a cancelled grandchild, and starts with a warning after a minute", async () => {
@@ -310,7 +310,7 @@ describe("undos and ordered cleanups", () => {
     await until("the cancellation", () => saga.worker.all("task.revoked").length === 3);
     for (const claim of [parent, child]) await saga.post(claim, "stopped");
     await world.advance(20_000);
-    assert.ok(await saga.isHeld(await firstUndoOf(saga, parent.task)), `${grandchild.task.id} has not stopped`);
+    assert.ok(await saga.isWaiting(await firstUndoOf(saga, parent.task)), `${grandchild.task.id} has not stopped`);
     await world.advance(40_000);
     await saga.undo();
     await warned(saga, parent.task, "cleanup_started_early");
@@ -328,7 +328,7 @@ describe("undos and ordered cleanups", () => {
     const [running, idle] = [await cancelledWith("running"), await cancelledWith("completed")];
     await world.advance(6_000);
     assert.equal((await saga.undoer.next()).task.outcome.task_id, idle.id);
-    assert.ok(await saga.isHeld(await firstUndoOf(saga, running)));
+    assert.ok(await saga.isWaiting(await firstUndoOf(saga, running)));
     await world.advance(60_000);
     assert.equal((await saga.undoer.next()).task.outcome.task_id, running.id);
     for (const task of [running, idle]) await warned(saga, task, "cleanup_started_early");
@@ -399,7 +399,7 @@ describe("undos and ordered cleanups", () => {
     assert.equal((await saga.undo()).step, "notify");
     assert.equal((await saga.undo()).step, "ship");
     assert.deepEqual(await saga.undo(), { step: "charge", key: "key of charge", finished: true, result: "charge" });
-    assert.ok(await saga.isHeld(retry.id));
+    assert.ok(await saga.isWaiting(retry.id));
     assert.equal((await saga.undo()).result, "reserve");
     assert.deepEqual(await saga.warnings(parent.task), []);
 
@@ -485,7 +485,7 @@ describe("undos and ordered cleanups", () => {
       await act(saga.worker, "complete", turn);
       const { id } = early || (await chat.send(variant));
       const cleanup = await saga.undoer.next();
-      assert.ok(await saga.isHeld(id), variant);
+      assert.ok(await saga.isWaiting(id), variant);
 
       await (variant === "stuck" ? world.advance(60_000) : act(saga.undoer, "complete", cleanup));
       turn = await saga.worker.next();
@@ -506,8 +506,8 @@ describe("undos and ordered cleanups", () => {
       await saga.fail(saga.worker, parent);
 
       const retry = (await saga.retry(parent.task, { from: 0 })).data;
-      assert.ok(await saga.isHeld(retry.id));
-      if (hasOwnUndo) assert.ok(await saga.isHeld(await firstUndoOf(saga, parent.task)));
+      assert.ok(await saga.isWaiting(retry.id));
+      if (hasOwnUndo) assert.ok(await saga.isWaiting(await firstUndoOf(saga, parent.task)));
       else assert.equal(retry.waiting_for_cleanup.task_id, release.task.id);
 
       await act(saga.undoer, "complete", release);
@@ -556,7 +556,7 @@ describe("undos and ordered cleanups", () => {
     const order = await failedOrder(saga);
     const retry = (await saga.retry(order, { from: 2 })).data;
     assertNeeded(await remove(saga, `tasks/${order.id}`), order);
-    assert.ok(await saga.isHeld(retry.id));
+    assert.ok(await saga.isWaiting(retry.id));
     await saga.cancel(retry);
 
     await saga.undo();

@@ -235,7 +235,7 @@ describe("warnings about work that changes hands or never ends", () => {
     await act(worker, "release", claim);
   }
 
-  test("a chunk's key cannot be reused, and a task is warned of output that a resuming attempt has left", async () => {
+  test("a chunk's key cannot be reused, and a task cannot complete over output that a resuming attempt has left", async () => {
     const fleet = await world.fleet();
     const first = await fleet.worker();
     const task = await fleet.give();
@@ -251,8 +251,8 @@ describe("warnings about work that changes hands or never ends", () => {
 
     await leave(worker, claim);
     const last = await fleet.worker();
-    await act(last, "complete", await last.next());
-    assert.equal(codesOf(await fleet.show(task)), "output_not_taken_back");
+    assert.equal((await last.say("complete", await last.next())).reason, "invalid_payload");
+    assert.equal((await fleet.show(task)).status, "in_progress");
   });
 
   test("a message's new task fails instead of repeating a removed handler's steps", async () => {

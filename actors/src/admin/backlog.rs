@@ -30,6 +30,7 @@ const PAUSE_MS_MAX: u64 = 60_000;
 const STORE_ALERT_KINDS: &[AlertKind] = &[
     AlertKind::NoWorker,
     AlertKind::StuckTasks,
+    AlertKind::HeldTasks,
     AlertKind::Quota,
     AlertKind::MisspeltRule,
 ];
@@ -128,6 +129,13 @@ impl Admin {
             .collect();
         alerts.replace(AlertKind::NoWorker, &unserved);
         alerts.replace(AlertKind::StuckTasks, &stuck);
+
+        let groups = self.core.store.held_groups(SUBJECTS_MAX).await?;
+        let held: HashMap<_, _> = groups
+            .into_iter()
+            .map(|group| (AlertSubject::Held(group), AlertSeverity::Error))
+            .collect();
+        alerts.replace(AlertKind::HeldTasks, &held);
         Ok(())
     }
 

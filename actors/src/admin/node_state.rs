@@ -247,7 +247,7 @@ impl Admin {
                 at,
                 r#type: kind.as_str().into(),
                 severity: severity.as_str().into(),
-                message: kind.message().into(),
+                message: subject.message(kind),
                 agent: agent.map(Into::into),
                 user_id: subject.user(),
                 capability: queue.map(|queue| queue.capability.clone()),

@@ -1,5 +1,5 @@
 //! Recovers after the store has been restored from a backup. Workers and readers may still hold
-//! state that is newer than the backup, so the node resets the open tasks before it serves any
+//! state that is newer than the backup, so the node holds the open tasks before it serves any
 //! requests.
 //!
 //! Every step can safely be repeated. Several nodes can therefore start at once, and a node that is
@@ -9,7 +9,7 @@
 //! restore of PostgreSQL. The node then sends `JobEvent::Restored` to every open task. The task's
 //! state machine takes the task from its worker, so workers need no special code for a restore. It
 //! also skips a range of attempt numbers, because workers may still use numbers that were issued
-//! after the backup. A task that cannot be run again fails instead. For stream readers, see
+//! after the backup. The task then waits for its release. For stream readers, see
 //! `protocol/src/streams/generation.rs`.
 //!
 //! A failover is not a restore, even if it loses commits. The running nodes then repair only what
@@ -43,13 +43,13 @@ async fn recover_from_restore(
     store: &dyn Store,
     restored_at: Timestamp,
 ) -> StoreResult<()> {
-    tracing::info!("the store was restored from a backup; resetting its open tasks");
+    tracing::info!("the store was restored from a backup; holding its open tasks");
     tracing::warn!(
         "the restore has undone all changes that were made after the backup. Repeat the revocations, \
          suspensions, erasures, cancellations and ledger changes that the audit log shows for that time"
     );
     tracing::warn!(
-        "schedules, hosted agents' timers, messages and webhook events are back in the state of the backup, \
+        "hosted agents' timers, messages to sockets and webhook events are back in the state of the backup, \
          so those that ran or were delivered after the backup may be repeated"
     );
     if core.files.uses_bucket() {
@@ -80,7 +80,10 @@ async fn recover_from_restore(
     }
 
     store.finish_restore(core.environment.now()).await?;
-    tracing::info!(tasks, "the restored store is ready");
+    tracing::info!(
+        tasks,
+        "the restored store is ready. Review the held tasks with `muster tasks --status held`"
+    );
     Ok(())
 }
 

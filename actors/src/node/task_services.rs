@@ -130,7 +130,7 @@ pub(super) fn build(
     let submitter =
         service!(Submitter: context, submissions, announcer, admission, factory, children);
     let checks = service!(RetryChecks: context);
-    let retries = service!(TaskRetries: context, access, submissions, admission, factory, continuation, submitter, checks);
+    let retries = service!(TaskRetries: context, access, submissions, admission, factory, continuation, submitter, checks, cancellation);
     let hirings =
         service!(Hirings: context, online, announcer, admission, factory, submitter, children);
     let reassignment = service!(TaskReassignment: context, streams, analytics, queues, queries, announcer, admission);
@@ -138,7 +138,7 @@ pub(super) fn build(
     let replies = service!(TaskReplies: context, queues, access, notes, end_user_quotas);
     let steps = service!(StepQueries: context, access, completion);
     let events = service!(TaskEvents: context, batches, access, completion);
-    let bulk = service!(BulkActions: context, cancellation, retries, replies);
+    let bulk = service!(BulkActions: context, queues, cancellation, retries, replies);
 
     // The default rate is never used, because each app sets its own rate for its end users.
     let rates = RateLimitBuckets::new(Rate::per_minute(1));

@@ -309,7 +309,10 @@ impl TaskCalls {
                 .await?;
             }
         }
-        if let WorkerAction::Diverge { error, divergence } = &mut action {
+        if let WorkerAction::Diverge {
+            error, divergence, ..
+        } = &mut action
+        {
             let worker = Box::pin(self.state.context.side_of(caller.agent)).await?;
             *divergence = Some(Box::new(Divergence::from_error(worker, error)));
         }

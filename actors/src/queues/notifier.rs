@@ -133,7 +133,8 @@ impl BatchNotifier {
                     JobEffect::Ended(outcome, _) => state.count_metric(outcome.status.as_str()),
                     JobEffect::Parked(_) => state.count_metric("parked"),
                     JobEffect::Woken => state.count_metric("woken"),
-                    JobEffect::BlockedByRule(_) => state.count_metric("held"),
+                    JobEffect::BlockedByRule(_) => state.count_metric("blocked_by_rule"),
+                    JobEffect::Held => state.count_metric("held"),
                     JobEffect::Asked(questions, _)
                         if questions.iter().all(|question| question.task_id.is_none()) =>
                     {

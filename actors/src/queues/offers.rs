@@ -22,6 +22,7 @@ use muster_protocol::base::ids::{AgentId, TaskId};
 use muster_protocol::base::json::Json;
 use muster_protocol::limits::rate_limiter::Rate;
 use muster_protocol::queues::matching::{CandidateAgent, WorkFilter};
+use muster_protocol::tasks::position::is_held_lane;
 use muster_protocol::tasks::record::Task;
 use muster_protocol::tasks::record::queue_record::Lane;
 use muster_protocol::wire::topic::{agent_topic, event, subtopic};
@@ -158,7 +159,7 @@ impl TaskOffers {
                 lanes.extend(page);
             }
 
-            for lane in lanes {
+            for lane in lanes.into_iter().filter(|lane| !is_held_lane(*lane)) {
                 let result = self
                     .offer_front_of_lane(lane, &mut past_offers, now_ms)
                     .await;

@@ -1,5 +1,5 @@
 //! Finds the tasks that have lost commits in a database failover, and reports them to their state
-//! machines. An affected task then restarts or fails, and the other tasks continue.
+//! machines. An affected task is then held or fails, and the other tasks continue.
 //!
 //! A *witness* is anybody who saw a commit, and outlived the failover. There are three kinds:
 //!
@@ -154,7 +154,7 @@ impl Witnesses {
 
     /// Checks a direct task (one without a claim) before its provider completes it. A node that did
     /// not survive a failover may have acknowledged chunks that are lost. In that case, the task
-    /// fails or gets a warning. Returns whether the task has become a queued task.
+    /// fails or is held. Returns whether the task has become a queued task.
     ///
     /// # Errors
     /// Fails if the task has failed for that reason, or if the store fails.

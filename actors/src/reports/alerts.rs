@@ -762,7 +762,7 @@ impl Alerts {
 
         let user = subject.user().map(tracing::field::display);
         if severity.is_some() {
-            tracing::warn!(alert = kind.as_str(), user, "{}", kind.message());
+            tracing::warn!(alert = kind.as_str(), user, "{}", subject.message(kind));
         } else {
             tracing::info!(alert = kind.as_str(), user, "an alert has cleared");
         }
@@ -809,11 +809,14 @@ impl Alerts {
         let (severity, message) = match change {
             AlertChange::Raised(severity) => {
                 state.announcements.insert(condition, (id, at));
-                (severity, kind.message().to_owned())
+                (severity, subject.message(kind))
             }
             AlertChange::Cleared => {
                 state.announcements.remove(&condition);
-                (AlertSeverity::Info, format!("Over: {}", kind.message()))
+                (
+                    AlertSeverity::Info,
+                    format!("Over: {}", subject.message(kind)),
+                )
             }
         };
         drop(state);

@@ -24,7 +24,7 @@ use muster_protocol::schedules::schedule::{RunOutcome, Schedule, ScheduleRun};
 use muster_protocol::tasks::position::owner_of_client;
 use muster_protocol::tasks::record::links::TaskLinks;
 use muster_protocol::tasks::record::payment::RequestHash;
-use muster_protocol::tasks::record::restore_warnings::STORE_RESTORED;
+use muster_protocol::tasks::record::task_hold::HoldCause;
 use muster_protocol::tasks::record::{Task, TaskRequest};
 
 use super::Schedules;
@@ -56,6 +56,13 @@ type SpareCapacities = HashMap<[u8; 16], u64>;
 /// instead of being recorded as refused.
 const fn is_temporary(refusal: &Refusal) -> bool {
     refusal.code.retryable() && !matches!(refusal.code, ErrorCode::AgentUnavailable)
+}
+
+#[derive(Clone, Copy)]
+enum RunCause {
+    Time,
+    /// Somebody runs the schedule by hand, with this idempotency key.
+    Request(Option<RequestHash>),
 }
 
 impl Schedules {
@@ -145,7 +152,7 @@ impl Schedules {
                 .await?
             {
                 firings.push(
-                    self.prepare_firing(stored, due_at, None, &mut clients)
+                    self.prepare_firing(stored, due_at, RunCause::Time, &mut clients)
                         .await?,
                 );
             }
@@ -227,7 +234,7 @@ impl Schedules {
                 .prepare_firing(
                     stored,
                     self.context.environment.now(),
-                    key,
+                    RunCause::Request(key),
                     &mut ClientCache::new(),
                 )
                 .await?;
@@ -257,9 +264,13 @@ impl Schedules {
             open_task,
         }: StoredSchedule,
         due_at: Timestamp,
-        key: Option<RequestHash>,
+        cause: RunCause,
         clients: &mut ClientCache,
     ) -> Result<ScheduleFiring, Refusal> {
+        let key = match cause {
+            RunCause::Time => None,
+            RunCause::Request(key) => key,
+        };
         let skips_if_busy = schedule.definition.if_busy == ScheduleIfBusy::Skip;
         let run = match open_task {
             Some(task) if skips_if_busy => ScheduleRun::without_task(
@@ -269,7 +280,9 @@ impl Schedules {
             ),
             _ => match Box::pin(self.build_task(&schedule, key, clients)).await {
                 Ok(mut task) => {
-                    self.warn_if_due_before_restore(&mut task, due_at);
+                    if matches!(cause, RunCause::Time) {
+                        self.guard_against_repeat(&mut task, &schedule, due_at);
+                    }
                     return Ok(ScheduleFiring {
                         start: Some(RunStart::new(&schedule, due_at, task, open_task)),
                         schedule,
@@ -287,14 +300,13 @@ impl Schedules {
         })
     }
 
-    /// A restore makes the runs since the backup due again. A manual run is due at the present time,
-    /// so it gets no warning. The metric can count a run twice, if its firing is prepared again.
-    fn warn_if_due_before_restore(&self, task: &mut Task, due_at: Timestamp) {
+    /// A restore makes the runs since the backup due again. Such a run's task is held, and has the
+    /// idempotency keys that the lost task had.
+    fn guard_against_repeat(&self, task: &mut Task, schedule: &Schedule, due_at: Timestamp) {
+        task.set_key_seed(schedule.key_seed_for_run(due_at));
         let last_recovery = self.context.history.last_recovery();
         if last_recovery.is_some_and(|recovered_at| due_at < recovered_at) {
-            task.warn_of_restored_run();
-            let counters = &self.context.metrics.task_warnings;
-            counters.get_or_create(&[("code", STORE_RESTORED)]).inc();
+            task.hold_from_start(HoldCause::StoreRestored);
         }
     }
 

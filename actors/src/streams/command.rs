@@ -200,4 +200,5 @@ pub struct StreamReadResult {
     pub status: &'static str,
     /// How the task ended. Set only if no chunks follow these.
     pub outcome: Option<TaskOutcome>,
+    pub is_held: bool,
 }

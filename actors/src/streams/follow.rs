@@ -59,6 +59,8 @@ pub enum StreamEvent {
         since: Timestamp,
         is_over: bool,
     },
+    /// The task is held, and the reader has all chunks so far. The event may be repeated.
+    Held,
     /// The task has ended. No event follows.
     Ended {
         last_seq: u64,
@@ -187,6 +189,7 @@ impl EventCursor {
             truncated,
             status,
             outcome: ending,
+            is_held,
             ..
         } = read_result;
 
@@ -237,6 +240,9 @@ impl EventCursor {
                 since,
                 is_over: stalled_since.is_none(),
             });
+        }
+        if is_held && !is_behind {
+            events.push(StreamEvent::Held);
         }
 
         events

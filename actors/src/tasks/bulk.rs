@@ -1,4 +1,4 @@
-//! Retries, cancels or answers many tasks with one request, one page of tasks at a time.
+//! Retries, cancels, releases or answers many tasks with one request, one page of tasks at a time.
 
 use std::sync::Arc;
 
@@ -9,6 +9,7 @@ use muster_protocol::tasks::bulk::{
     BulkChange, BulkOperation, BulkRefusal, BulkRequest, BulkResult,
 };
 use muster_protocol::tasks::finish_requests::CancelRequest;
+use muster_protocol::tasks::lifecycle::event::JobEvent;
 use muster_protocol::tasks::record::Task;
 use muster_protocol::tasks::steps::retry::RetryRequest;
 
@@ -18,12 +19,14 @@ use super::replies::TaskReplies;
 use super::retries::TaskRetries;
 use crate::context::Context;
 use crate::ports::store::{PageRequest, TaskFilter};
+use crate::queues::Queues;
 
 const TASKS_PER_PAGE: usize = 100;
 const CONCURRENT_ACTIONS_MAX: usize = 16;
 
 pub struct BulkActions {
     pub(crate) context: Arc<Context>,
+    pub(crate) queues: Arc<Queues>,
     pub(crate) cancellation: Arc<TaskCancellation>,
     pub(crate) retries: Arc<TaskRetries>,
     pub(crate) replies: Arc<TaskReplies>,
@@ -115,6 +118,10 @@ impl BulkActions {
                     Err(refusal) if refusal.code == ErrorCode::TaskNotActive => Ok(()),
                     cancelled => cancelled.map(drop),
                 }
+            }
+            BulkOperation::Release => {
+                let calls = &self.queues.calls;
+                calls.apply(task_id, JobEvent::ReleaseHold).await.map(drop)
             }
             BulkOperation::Answer(answer) => {
                 let client = Principal {

@@ -19,6 +19,7 @@ use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::conversations::steering::is_steering;
 use muster_protocol::step_records::record::{StepKind, StepRecord, StepStatus};
+use muster_protocol::tasks::cleanups::CleanupStatus;
 use muster_protocol::tasks::cleanups::progress::{
     StoredCleanup, check_only_undos_submitted, repeat_warning, undone_steps,
 };
@@ -60,6 +61,21 @@ impl EarlierWork<'_> {
             matches!(record.kind, StepKind::Step | StepKind::Call)
                 && record.status == StepStatus::Completed
         })
+    }
+
+    /// Checks `from` for a task that is about to be cancelled, which will run its pending undos.
+    pub(crate) fn check_retry_after_cancellation(
+        &self,
+        request: &RetryRequest,
+    ) -> Result<(), Refusal> {
+        let undone: Vec<u32> = self
+            .cleanups
+            .iter()
+            .filter(|cleanup| cleanup.view.status == CleanupStatus::Pending)
+            .filter_map(|cleanup| cleanup.undone_step)
+            .collect();
+        let plan = request.plan(self.task.id, TaskStatus::Cancelled, &self.records, &undone);
+        plan.map(drop)
     }
 
     /// Returns the completed children whose work a plain retry does again.
@@ -143,6 +159,7 @@ impl TaskContinuation {
         if let Some(record) = &mut task.queue {
             record.continue_from(previous, inheritance.is_some(), has_retry_point);
         }
+        task.continue_key_seed(previous, has_retry_point);
 
         // The store copies the checkpoint unless there is a retry point. A checkpoint describes all
         // the work so far, and cannot be cut back to an earlier step.
@@ -219,7 +236,7 @@ impl TaskContinuation {
         mut child: Task,
         previous: &Task,
     ) -> Result<Submission, Refusal> {
-        child.set_key_seed(child.id);
+        child.continue_key_seed(previous, true);
         child.deduct_charges_of(previous);
         Box::pin(self.wait_for_cleanups(&mut child, previous, &RetryRequest::default())).await?;
         Ok(child.into())

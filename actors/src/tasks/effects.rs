@@ -217,7 +217,10 @@ impl BatchListener for EffectPublisher {
         // `task.created`. Some of the agent's processes may only listen for this event and never
         // ask the queue for work, so they would not notice the task otherwise.
         let resend_to_provider = || {
-            if policy.has_named_provider && task.status == TaskStatus::Pending {
+            if policy.has_named_provider
+                && task.status == TaskStatus::Pending
+                && task.current_hold().is_none()
+            {
                 self.send_to_provider(task);
             }
         };

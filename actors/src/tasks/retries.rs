@@ -20,6 +20,7 @@ use muster_protocol::base::idempotency::hash;
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::conversations::conversation::{FollowingTurns, NewTurn};
 use muster_protocol::conversations::request::{TurnBusyPolicy, TurnInput};
+use muster_protocol::tasks::finish_requests::CancelRequest;
 use muster_protocol::tasks::record::budget::{BUDGET_SPENT, Budget};
 use muster_protocol::tasks::record::links::TaskLinks;
 use muster_protocol::tasks::record::payment::{Payment, RequestHash};
@@ -32,6 +33,7 @@ use muster_protocol::tasks::steps::retry::RetryRequest;
 
 use super::access::{TaskAccess, TaskInspector};
 use super::admission::TaskAdmission;
+use super::cancellation::TaskCancellation;
 use super::continuation::{EarlierWork, TaskContinuation};
 use super::factory::{CreatedTask, TaskFactory};
 use super::retry_checks::RetryChecks;
@@ -57,6 +59,7 @@ pub struct TaskRetries {
     pub(crate) submitter: Arc<Submitter>,
     pub(crate) checks: Arc<RetryChecks>,
     pub(crate) access: Arc<TaskAccess>,
+    pub(crate) cancellation: Arc<TaskCancellation>,
 }
 
 impl TaskRetries {
@@ -71,7 +74,7 @@ impl TaskRetries {
     /// `inspector` is whoever asks for the retry. Only somebody who may see the steps can choose one.
     ///
     /// # Errors
-    /// Fails if the task is neither failed nor cancelled, if `from` does not match the task's
+    /// Fails if the task is not failed, cancelled or held, if `from` does not match the task's
     /// steps, if another retry of the same work is open, or for the same reasons as `Submitter::create`.
     pub async fn retry(
         &self,
@@ -81,6 +84,9 @@ impl TaskRetries {
         request: &RetryRequest,
         key: Option<RequestHash>,
     ) -> Result<CreatedTask, Refusal> {
+        if original.current_hold().is_some() {
+            return Box::pin(self.retry_held(client, inspector, original, request, key)).await;
+        }
         if !may_be_retried(&original) {
             return Err(Refusal::wrong_status(
                 ErrorCode::TaskNotActive,
@@ -138,6 +144,52 @@ impl TaskRetries {
                     )
                 });
             }
+            refusal
+        })
+    }
+
+    /// Cancels a held task, and retries it. The request is checked first as far as possible, so that
+    /// a mistake in it leaves the task held.
+    async fn retry_held(
+        &self,
+        client: &Agent,
+        inspector: TaskInspector,
+        held: Task,
+        request: &RetryRequest,
+        key: Option<RequestHash>,
+    ) -> Result<CreatedTask, Refusal> {
+        if request.from.is_none() {
+            let message = "is required, because the task is held. Wait until it continues, release it, or set \
+                `from` to cancel it and run it again from that step";
+            return Err(Refusal::field(ErrorCode::InvalidPayload, "from", message));
+        }
+        if let Some(parent) = held.parent()
+            && self.checks.is_open(parent).await?
+        {
+            let message = "a held child cannot be retried, because its cancellation would fail its parent. \
+                Release the child, or cancel the parent and retry that";
+            return Err(Refusal::with_message(ErrorCode::TaskNotActive, message));
+        }
+
+        self.checks.check_task(&held).await?;
+        if self.access.may_see_work(&held, inspector).await? {
+            self.continuation
+                .load(&held)
+                .await?
+                .check_retry_after_cancellation(request)?;
+        } else {
+            request.for_hidden_steps()?;
+        }
+
+        let cancelling = self
+            .cancellation
+            .cancel_authorized(None, &held, CancelRequest::default());
+        let cancelled = Box::pin(cancelling).await?;
+        let original = self.context.store.task(cancelled.id).await?;
+        let retry = Box::pin(self.retry_from(client, inspector, original, request, key)).await;
+        retry.map_err(|mut refusal| {
+            let cause = refusal.message_or_default().trim_end_matches('.');
+            refusal.message = Some(format!("{cause}. The held task has been cancelled"));
             refusal
         })
     }

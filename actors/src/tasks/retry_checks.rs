@@ -115,7 +115,7 @@ impl RetryChecks {
         Ok(None)
     }
 
-    async fn is_open(&self, task: TaskId) -> StoreResult<bool> {
+    pub(super) async fn is_open(&self, task: TaskId) -> StoreResult<bool> {
         let stored = if_found(self.context.store.task_without_input(task).await)?;
         Ok(stored.is_some_and(|task| !task.status.is_final()))
     }

@@ -1,4 +1,4 @@
-//! The console page that retries, cancels or answers many tasks at once. The page shows how many
+//! The console page that retries, cancels, releases or answers many tasks at once. The page shows how many
 //! tasks match before it changes any of them. The tasks are selected only by the fields of this
 //! page's form.
 //!

@@ -88,7 +88,7 @@ pub async fn page(
 
     let turn_json = |turn: &TurnView| {
         json!({
-            "id": turn.id, "status": turn.status, "last_seq": turn.last_seq, "created_at": turn.created_at,
+            "id": turn.id, "status": turn.status, "is_held": turn.is_held, "last_seq": turn.last_seq, "created_at": turn.created_at,
             "message": content::parts(app, Object::from_json(turn.message.as_ref()).get("parts")),
             "parts": content::parts(app, turn.parts.as_ref()), "questions": content::questions(&turn.questions),
             "error": turn.error.as_ref().and_then(error_reason), "is_instruction": turn.is_instruction,

@@ -167,6 +167,9 @@ async fn apply_change(
             ));
         }
         ["schedules", id, verb] => Box::pin(change_schedule(app, administrator, id, verb)).await?,
+        ["tasks", id, "release"] => {
+            Box::pin(actions::release_task(app, administrator, Id(path_id(id)?))).await?;
+        }
         ["tasks", id, "retry"] => {
             let from = form
                 .field("from")

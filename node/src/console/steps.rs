@@ -27,8 +27,9 @@ async fn load(
     let caller = administrator
         .caller_on_behalf_of(app.core.tasks.queries.get_without_input(id).await?.client);
     let (task, roles) = tasks::visible_task(app, &caller, id).await?;
-    let may_retry = roles.contains(&TaskRole::Client)
-        && matches!(task.status, TaskStatus::Failed | TaskStatus::Cancelled);
+    let has_stopped = matches!(task.status, TaskStatus::Failed | TaskStatus::Cancelled)
+        || task.current_hold().is_some();
+    let may_retry = roles.contains(&TaskRole::Client) && has_stopped;
     Ok((task, may_retry))
 }
 

@@ -306,6 +306,9 @@ async fn until_end_or_question(
     };
 
     while let Some(events) = batches.next().await {
+        if events.contains(&StreamEvent::Held) {
+            break;
+        }
         if !events.iter().any(may_signal_question) {
             continue;
         }

@@ -1,5 +1,5 @@
-//! Reads a task's stream for one HTTP response of a protocol endpoint, until the task ends or waits
-//! for input.
+//! Reads a task's stream for one HTTP response of a protocol endpoint, until the task ends, is held or
+//! waits for input.
 //!
 //! A protocol endpoint serves another protocol, such as OpenAI's API. A task's stream consists of
 //! numbered *chunks*. The `StreamFollower` combines the chunks into *parts*, such as text and tool
@@ -244,6 +244,7 @@ impl<E: Encoder + Send + 'static> TaskStreamReader<E> {
                     };
                     Box::pin(load).await?;
                 }
+                StreamEvent::Held => self.follower.end_while_held(self.task_id),
                 StreamEvent::Ended { ending, .. } => {
                     if self.follower.next_read_after_seq().is_some()
                         && self

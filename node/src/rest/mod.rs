@@ -145,6 +145,7 @@ fn account_routes(routes: Routes) -> Routes {
         .endpoint_with(endpoints!(actions::answer_task), REPEATABLE)
         .endpoint_with(endpoints!(actions::retry_task), REPEATABLE)
         .endpoint(endpoints!(actions::reassign_task))
+        .endpoint(endpoints!(actions::release_task))
         .endpoint(endpoints!(actions::redeliver_message))
         .endpoint(endpoints!(actions::disconnect))
         .endpoint(endpoints!(

@@ -4,9 +4,9 @@
 //! The *operator* is the person who runs the server. The operator sees the rows of all users, while
 //! a user sees only their own rows.
 //!
-//! Some lists have special statuses. A `held` task may not start yet because of a rule, which is a
-//! limit that an owner puts on tasks. A `parked` task has released its worker while it waits for
-//! something, such as an answer.
+//! Some lists have special statuses. The status `held` selects the tasks that have a hold, and
+//! those that a rule (an owner's limit on tasks) keeps from starting. A `parked` task has released
+//! its worker while it waits for something, such as an answer.
 
 pub mod live;
 pub mod map;

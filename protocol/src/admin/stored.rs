@@ -28,6 +28,7 @@ use crate::realtime::app::AppPermission;
 use crate::rules::rule::RuleView;
 use crate::tasks::record::TaskStatus;
 use crate::tasks::record::dispute::TaskDispute;
+use crate::tasks::record::hold_view::HoldView;
 use crate::tasks::record::tags::Tags;
 
 #[derive(Clone, Debug, Serialize)]
@@ -141,6 +142,8 @@ pub struct TaskRow {
     /// The name of the rule that keeps the task from starting. A rule is a limit that an owner puts
     /// on tasks.
     pub held_by: Option<String>,
+    /// Present while running the task could repeat, skip or mismatch an effect.
+    pub hold: Option<HoldView>,
     pub tags: Tags,
     /// Whether the task is stuck. A task is stuck if it has been pending for
     /// `limits.provider_absent_ms`, or if its provider has been offline for that long.
@@ -187,8 +190,8 @@ pub struct QueueRow {
     pub waiting: u64,
     /// Tasks that are scheduled for later, or wait for a retry.
     pub delayed: u64,
-    /// Tasks that may not start yet because of a rule, which is a limit that an owner puts on
-    /// tasks.
+    /// Tasks that are held, or that may not start yet because of a rule, which is a limit that an
+    /// owner puts on tasks.
     pub held: u64,
     pub running: u64,
     /// When the oldest task started waiting.

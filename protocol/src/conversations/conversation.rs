@@ -428,10 +428,10 @@ impl Conversation {
                 .iter()
                 .map(|open_turn| (*open_turn, Signal::Interrupt(error.clone())))
                 .collect()),
-            // If the running turn is waiting for an answer and the user sends a new message
-            // instead, the running turn is cancelled.
+            // If the running turn is held or waiting for an answer, and the user sends a new
+            // message, the running turn is cancelled.
             TurnBusyPolicy::Queue if previous == self.head => {
-                Ok(vec![(*running_turn, Signal::CancelIfAsking(error))])
+                Ok(vec![(*running_turn, Signal::CancelIfAskingOrHeld(error))])
             }
             TurnBusyPolicy::Queue | TurnBusyPolicy::Interrupt => {
                 // The new turn starts a new branch after the turn `previous`. Open turns after

@@ -100,6 +100,10 @@ pub struct TurnView {
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     #[schema(required = false)]
     pub is_waiting_for_budget: bool,
+    /// True while the turn is held. A new message replaces a held turn.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    #[schema(required = false)]
+    pub is_held: bool,
     /// The sequence number of the last output chunk that this view includes. To get the rest of the
     /// answer, read the task's stream after this number.
     pub last_seq: u64,
@@ -138,6 +142,7 @@ impl TurnView {
                 && task
                     .budget()
                     .is_some_and(|(_, state)| !state.stopped_tasks.is_empty()),
+            is_held: task.current_hold().is_some(),
             last_seq: 0,
             created_at: task.created_at,
             existed: false,
@@ -164,6 +169,7 @@ impl TurnView {
         Self {
             status: change.status,
             questions: change.questions,
+            is_held: change.is_held,
             error,
             ..self
         }
@@ -195,6 +201,7 @@ pub struct TurnChange {
     pub task: TaskId,
     pub status: TaskStatus,
     pub questions: Vec<TaskQuestion>,
+    pub is_held: bool,
 }
 
 impl TurnChange {
@@ -208,6 +215,8 @@ impl TurnChange {
                 JobEffect::Claimed(_)
                     | JobEffect::Requeued(..)
                     | JobEffect::Parked(_)
+                    | JobEffect::Held
+                    | JobEffect::HoldReleased
                     | JobEffect::Asked(..)
                     | JobEffect::Answered { .. }
                     | JobEffect::BudgetWaitBegan
@@ -227,6 +236,7 @@ impl TurnChange {
             task: task.id,
             status: task.status,
             questions: task.open_questions().cloned().collect(),
+            is_held: task.current_hold().is_some(),
         };
         job.as_created
             .as_deref()

@@ -91,6 +91,9 @@ pub fn task_for_message(
     };
 
     let mut task = task.build(task_id_for(message, now), now);
+    if has_returned(message) {
+        task.set_key_seed(TaskId::from_bytes(*message.id.as_bytes()));
+    }
     if let Some(record) = &mut task.queue {
         record.links.purchase_max = record.links.purchase_max.or(origin.purchase_max);
     }

@@ -11,6 +11,7 @@ use serde::de::DeserializeOwned;
 
 use crate::base::json::Json;
 use crate::tasks::record::budget::BUDGET_SPENT;
+use crate::tasks::record::task_hold::REPLAY_DIVERGED;
 use crate::tasks::record::warnings::STRICT_STOP;
 use crate::tasks::record::{TaskOutcome, error_type, underlying_error};
 
@@ -18,7 +19,7 @@ use crate::tasks::record::{TaskOutcome, error_type, underlying_error};
 /// The libraries put `traceback` into every error.
 const EXCEPTION_FIELDS: [&str; 5] = ["last_error", "stack", "step", "traceback", "user_message"];
 /// The errors with which a library stops a task. Their messages name steps.
-const LIBRARY_STOPS: [&str; 2] = ["replay_diverged", STRICT_STOP];
+const LIBRARY_STOPS: [&str; 2] = [REPLAY_DIVERGED, STRICT_STOP];
 /// The type of an error whose `field` is a part of the client's own input.
 const INVALID_INPUT: &str = "invalid_input";
 

@@ -12,6 +12,7 @@ use super::object::Object;
 use super::questions::{answered_ids, open_questions, questions_in};
 use super::result::{RESULT_PART_NAME, result_beside_text};
 use crate::base::ids::TaskId;
+use crate::base::json::Json;
 use crate::streams::chunk::{Chunk, ChunkHeader};
 use crate::streams::fold::{FoldedChunk, PartFolder};
 use crate::streams::part::{PartKind, StreamPart};
@@ -22,6 +23,8 @@ use crate::wire::event_stream::{write_data, write_event};
 
 /// The error text that a client receives if its response is cut off before the task has ended.
 pub const INTERRUPTED: &str = "stream_interrupted";
+/// The type of the error that ends a response whose task is held.
+const TASK_HELD: &str = "task_held";
 
 /// The approximate memory overhead of one part in the follower and its encoder.
 const PART_OVERHEAD_BYTES: usize = 1024;
@@ -337,8 +340,29 @@ impl<E: Encoder> StreamFollower<E> {
         self.flow = ResponseFlow::End;
     }
 
+    /// Ends the response with an error, because a hold can last for days. If the task has open
+    /// questions, the client gets those instead.
+    pub fn end_while_held(&mut self, task: TaskId) {
+        self.report_open_questions();
+        let (TaskOutput::Open(fold), ResponseFlow::Continue) = (&mut self.output, self.flow) else {
+            return;
+        };
+
+        let message = format!("the task {task} is held, and may continue later");
+        let error = serde_json::json!({ "type": TASK_HELD, "message": message });
+        let ending = TaskOutcome::failed(Json::from_value(&error));
+        self.encoder.end(fold.parts(), &ending, &mut self.events);
+        self.output = TaskOutput::ended(std::mem::take(fold), ending);
+        self.flow = ResponseFlow::End;
+    }
+
     /// Returns the events that have been produced since the last call.
     pub fn take_events(&mut self) -> Vec<Object> {
+        self.report_open_questions();
+        std::mem::take(&mut self.events)
+    }
+
+    fn report_open_questions(&mut self) {
         self.flush_pending_part();
 
         if std::mem::take(&mut self.should_check_questions) && self.flow == ResponseFlow::Continue {
@@ -350,8 +374,6 @@ impl<E: Encoder> StreamFollower<E> {
                 self.report_wait(&unanswered);
             }
         }
-
-        std::mem::take(&mut self.events)
     }
 }
 

@@ -515,7 +515,14 @@ pub fn task_state(
             }
 
             if requests.is_empty() {
-                object! { "status": "working", "statusMessage": task.open_questions().next().map(|_| "It waits for the app's owner.") }
+                let question_note = task
+                    .open_questions()
+                    .next()
+                    .map(|_| "It waits for the app's owner.");
+                let hold_note = task
+                    .current_hold()
+                    .map(|_| "It is held, and may continue later.");
+                object! { "status": "working", "statusMessage": question_note.or(hold_note) }
             } else {
                 object! { "inputRequests": requests }
             }

@@ -402,8 +402,13 @@ impl<'a> Assigner<'a> {
         if !bypasses_queue {
             self.note_named_seller(job);
         }
+        // A held task that no worker matches must not move in and out of a rule's wait lane.
+        let can_take = |worker_id: &u64| self.can_take_job(*worker_id, job);
+        let stays_held =
+            job.state.current_hold().is_some() && !rotation.workers.iter().any(can_take);
         if job.state.phase != JobPhase::Queued
             || is_overdue
+            || stays_held
             || bypasses_queue
             || self.move_to_wait_lane_if_limited(job)
         {

@@ -16,6 +16,7 @@ use crate::base::backoff::Backoff;
 use crate::base::ids::{AgentId, TeamId};
 use crate::base::time::Timestamp;
 use crate::tasks::lifecycle::processes::ProcessKey;
+use crate::tasks::position::held_lane;
 use crate::tasks::record::payment::EscrowState;
 use crate::tasks::record::queue_record::{Lane, QueueAudience};
 use crate::tasks::record::warnings::TaskWarning;
@@ -162,6 +163,18 @@ impl CandidateAgent {
             );
         }
 
+        if filter.process(self.agent.id).is_some() {
+            let private_lane = self
+                .takes_addressed_tasks(filter)
+                .then_some(*self.agent.id.as_bytes());
+            let held_lanes: Vec<Lane> = lanes
+                .iter()
+                .copied()
+                .chain(private_lane)
+                .map(held_lane)
+                .collect();
+            lanes.extend(held_lanes);
+        }
         lanes
     }
 

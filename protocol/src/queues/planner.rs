@@ -14,7 +14,7 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap, HashSet};
 
-use crate::tasks::position::{LANE_START, LaneCursor};
+use crate::tasks::position::{LANE_START, LaneCursor, is_held_lane};
 use crate::tasks::record::queue_record::Lane;
 
 /// Maximum lanes scanned per transaction.
@@ -35,6 +35,10 @@ const SKIPPED_ROWS_MAX: usize = 5_000;
 const GRACE_BATCHES: u64 = 8;
 /// Maximum time before skipped rows are rescanned.
 const SKIPPED_MS_MAX: u64 = 60_000;
+/// Held tasks are rescanned this many times more slowly. They may wait for days, and the worker that
+/// matches them is a new one, which has skipped nothing.
+const HELD_RESCAN_FACTOR: u64 = 100;
+const HELD_SKIPPED_MS_MAX: u64 = 600_000;
 
 /// A planned scan of one lane.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -404,7 +408,12 @@ impl ScanPlanner {
             .map(|skipped| skipped.count)
             .max()
             .unwrap_or(0);
-        if now_ms >= state.skipped_since_ms + (skipped_rows as u64).min(SKIPPED_MS_MAX) {
+        let delay_ms = if is_held_lane(lane) {
+            (skipped_rows as u64 * HELD_RESCAN_FACTOR).min(HELD_SKIPPED_MS_MAX)
+        } else {
+            (skipped_rows as u64).min(SKIPPED_MS_MAX)
+        };
+        if now_ms >= state.skipped_since_ms + delay_ms {
             state
                 .skipped
                 .retain(|worker_id, _| self.finishing.is_overdue(*worker_id));

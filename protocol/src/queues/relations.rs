@@ -143,13 +143,14 @@ fn ignores_signal(job: &Job, signal: &Signal) -> bool {
 }
 
 /// Returns whether this job is a scheduled turn that a user is now waiting for. When a user sends a
-/// new message, each open turn of the conversation receives the signal `CancelIfAsking`. The user's
+/// new message, each open turn of the conversation receives the signal `CancelIfAskingOrHeld`. The user's
 /// message cannot be answered until those turns have ended.
 ///
 /// The caller moves such a scheduled turn to the front of its queue. Otherwise, the user could wait
 /// behind many other scheduled tasks.
 fn delays_user_turn(job: &Job, signal: &Signal) -> bool {
-    matches!(signal, Signal::CancelIfAsking(_)) && job.task().and_then(Task::schedule).is_some()
+    matches!(signal, Signal::CancelIfAskingOrHeld(_))
+        && job.task().and_then(Task::schedule).is_some()
 }
 
 /// Rejects a turn that would recreate a deleted conversation. Such a turn arrives if a task posts a

@@ -12,7 +12,7 @@ use std::ops::Bound;
 use serde::{Deserialize, Serialize};
 
 use super::analytics::Figures;
-use super::backlog::BacklogQueue;
+use super::backlog::{BacklogQueue, HeldGroup};
 use crate::base::ids::{AgentId, UserId};
 use crate::base::text_forms::text_forms;
 
@@ -115,6 +115,8 @@ text_forms! {
         FiguresDropped = "figures_dropped",
         /// Tasks wait in a queue, and no worker takes them.
         NoWorker = "no_worker",
+        /// Tasks are held, because running them could repeat, skip or mismatch an effect.
+        HeldTasks = "held_tasks",
         /// Hosted agents wait for a host.
         NoHost = "no_host",
         /// Tasks have been pending, or without their provider, for `limits.provider_absent_ms`.
@@ -171,6 +173,7 @@ impl AlertKind {
                 "The analytics store is unavailable or slow, so some analytics data is being lost."
             }
             Self::NoWorker => "Tasks are waiting in the queue, but no worker is claiming them.",
+            Self::HeldTasks => "Tasks are held.",
             Self::NoHost => "Hosted agents are waiting to run, but no host is available.",
             Self::StuckTasks => {
                 "Some tasks have been pending for too long, or their provider has been offline for too long."
@@ -348,6 +351,7 @@ pub enum AlertSubject {
     /// A user. `None` stands for all clients that have no owner.
     Owner(Option<UserId>),
     Queue(BacklogQueue),
+    Held(HeldGroup),
 }
 
 impl AlertSubject {
@@ -362,7 +366,7 @@ impl AlertSubject {
 
     #[must_use]
     pub const fn queue(&self) -> Option<&BacklogQueue> {
-        if let Self::Queue(queue) = self {
+        if let Self::Queue(queue) | Self::Held(HeldGroup { queue, .. }) = self {
             Some(queue)
         } else {
             None
@@ -374,7 +378,16 @@ impl AlertSubject {
     pub const fn user(&self) -> Option<UserId> {
         match self {
             Self::Owner(owner) | Self::Queue(BacklogQueue { owner, .. }) => *owner,
+            Self::Held(group) => group.queue.owner,
             Self::Node | Self::Agent(_) => None,
+        }
+    }
+
+    #[must_use]
+    pub fn message(&self, kind: AlertKind) -> String {
+        match self {
+            Self::Held(group) => group.alert_message(),
+            _ => kind.message().to_owned(),
         }
     }
 }

@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 use crate::admin::live::WorkerPoolRow;
 use crate::agents::capability::normalized;
 use crate::base::ids::UserId;
+use crate::tasks::record::task_hold::REPLAY_DIVERGED;
 
 /// Identifies a group of queued tasks. The tasks in a group were submitted by agents of the same
 /// owner, and need the same capability and handler version.
@@ -33,8 +34,39 @@ impl std::fmt::Debug for BacklogQueue {
     }
 }
 
+/// The held tasks that have one alert. `queue.owner` is the worker's owner if a replay has diverged,
+/// because only that owner may read the step's name.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct HeldGroup {
+    pub queue: BacklogQueue,
+    pub reason: String,
+    pub step: Option<String>,
+}
+
+impl HeldGroup {
+    #[must_use]
+    pub fn alert_message(&self) -> String {
+        let Self {
+            queue,
+            reason,
+            step,
+        } = self;
+        let place = step.as_ref().map(|step| format!(" at the step {step:?}"));
+        let advice = if reason == REPLAY_DIVERGED {
+            "the handler's code has changed or is not deterministic. Roll back or fix the code"
+        } else {
+            "they may repeat work that the store has lost. Release or cancel them"
+        };
+        format!(
+            "Tasks of {:?} are held{}, because {advice}. [{reason}]",
+            queue.capability,
+            place.unwrap_or_default()
+        )
+    }
+}
+
 /// Counts the tasks that are running or waiting for a worker. Tasks that are parked (waiting for an
-/// event), delayed or blocked by a rule are not counted.
+/// event), delayed, held or blocked by a rule are not counted.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct BacklogCounts {
     pub waiting: u64,

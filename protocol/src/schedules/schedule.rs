@@ -328,6 +328,16 @@ impl Schedule {
         Some(due_at)
     }
 
+    /// Returns a seed that is the same whenever this task is created for this time.
+    #[must_use]
+    pub fn key_seed_for_run(&self, due_at: Timestamp) -> TaskId {
+        TaskId::from_bytes(derive_id(&[
+            self.id.as_bytes(),
+            &due_at.unix_ms().to_be_bytes(),
+            self.definition.task.as_bytes(),
+        ]))
+    }
+
     /// Returns the time until which the schedule counts as failing, which is a day after it last
     /// lost a run. A paused schedule does not count.
     #[must_use]

@@ -1,7 +1,7 @@
 //! Finds the parts of a task's output that were later replaced. A task can relay the output of a
 //! remote server that speaks the A2A (Agent2Agent) protocol. The remote server may send an
-//! artifact, and later replace that artifact. The task's stream is append-only, so the replaced
-//! parts are left out only after the task has ended.
+//! artifact, and later replace that artifact. The relay takes replaced text back at once. Other
+//! replaced parts are left out only after the task has ended.
 //!
 //! A *part* is one typed item of output, such as a text or a file.
 
@@ -30,6 +30,11 @@ fn origin_of(part: &StreamPart) -> A2aPartOrigin {
         .get("extra")
         .and_then(|extra| extra.parse::<Extra>().ok());
     extra.map(|extra| extra.a2a).unwrap_or_default()
+}
+
+#[must_use]
+pub fn replaces_artifact(part: &StreamPart) -> bool {
+    origin_of(part).replaces
 }
 
 /// Returns, for each part, whether a later part has replaced it.

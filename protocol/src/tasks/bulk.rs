@@ -1,4 +1,4 @@
-//! Validates requests that retry, cancel or answer all tasks that match a filter. Such a request
+//! Validates requests that retry, cancel, release or answer all tasks that match a filter. Such a request
 //! handles one page of tasks at a time.
 //!
 //! A *question* is a request for input that a running task has sent to its submitter. A
@@ -25,6 +25,8 @@ pub enum BulkAction {
     Retry,
     /// Cancels open tasks.
     Cancel,
+    /// Lets held tasks continue.
+    Release,
     /// Sends the same answer to every task that is waiting for an answer to the specified question.
     Answer,
 }
@@ -69,6 +71,7 @@ pub struct BulkRequest {
 pub enum BulkOperation {
     Retry,
     Cancel,
+    Release,
     Answer(Box<TaskAnswer>),
 }
 
@@ -178,10 +181,13 @@ impl BulkRequest {
         match (self.action, self.question.clone(), self.value.clone()) {
             (BulkAction::Retry, None, None) => Ok(BulkOperation::Retry),
             (BulkAction::Cancel, None, None) => Ok(BulkOperation::Cancel),
-            (BulkAction::Retry | BulkAction::Cancel, ..) => Err(invalid_field(
-                "action",
-                "must be \"answer\" when `question` or `value` is set",
-            )),
+            (BulkAction::Release, None, None) => Ok(BulkOperation::Release),
+            (BulkAction::Retry | BulkAction::Cancel | BulkAction::Release, ..) => {
+                Err(invalid_field(
+                    "action",
+                    "must be \"answer\" when `question` or `value` is set",
+                ))
+            }
             (BulkAction::Answer, None, _) => Err(invalid_field(
                 "question",
                 "is missing. Set the `question` field to the id of the question to answer",

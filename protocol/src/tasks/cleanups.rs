@@ -28,6 +28,7 @@ use serde::{Deserialize, Serialize};
 
 use super::position::{owner_of, owner_of_client};
 use super::record::cleanup::{CleanupOf, UndoneStep};
+use super::record::key_seed::derive_key_seed;
 use super::record::last_worker::LastWorker;
 use super::record::options::invalid_field;
 use super::record::policy::DEADLINE_MS_DEFAULT;
@@ -365,6 +366,13 @@ pub fn build_cleanup_tasks(
         worker.sticky_ms.get_or_insert(STICKY_MS_DEFAULT);
     }
 
+    // A task that has ended before its release may in truth have completed, or been cleaned up.
+    let hold = ended_task
+        .queue
+        .as_ref()
+        .and_then(|record| record.waits.task_hold.as_ref());
+    let hold_cause = hold.and_then(|hold| hold.cause.clone());
+
     let mut newest_task_by_owner = HashMap::new();
     let mut tasks = Vec::new();
     for (cleanup, owner) in pending {
@@ -414,13 +422,15 @@ pub fn build_cleanup_tasks(
             ..TaskRequest::default()
         };
 
-        tasks.push((
-            cleanup.id,
-            Task {
-                queue: Some(record),
-                ..request.into_task(id, cleanup.agent, owner, now)
-            },
-        ));
+        let mut task = Task {
+            queue: Some(record),
+            ..request.into_task(id, cleanup.agent, owner, now)
+        };
+        task.set_key_seed(derive_key_seed(ended_task.key_seed(), &cleanup.id));
+        if let Some(cause) = &hold_cause {
+            task.hold_from_start(cause.clone());
+        }
+        tasks.push((cleanup.id, task));
     }
 
     tasks

@@ -256,6 +256,7 @@ impl FinishOptions {
             return Ok(WorkerAction::Diverge {
                 error: outcome.document,
                 divergence: None,
+                is_from_seller: false,
             });
         }
         if self.is_exhausted {

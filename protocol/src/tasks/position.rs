@@ -10,7 +10,7 @@
 
 use super::peer_messages::SendingPeer;
 use super::record::Task;
-use super::record::queue_record::{Priority, QueueAudience};
+use super::record::queue_record::{Lane, Priority, QueueAudience};
 use super::record::trigger::Stranger;
 use crate::base::idempotency::derive_id;
 use crate::base::ids::{AgentId, UserId};
@@ -20,6 +20,21 @@ use crate::base::time::Timestamp;
 pub type LaneCursor = (i64, [u8; 16]);
 
 pub const LANE_START: LaneCursor = (0, [0; 16]);
+
+const HELD_LANE_PREFIX: [u8; 4] = *b"held";
+
+/// Returns the lane for those tasks of `lane` whose replay has diverged. In their normal lane, the
+/// workers that do not match would have to read past them for every other task.
+#[must_use]
+pub const fn held_lane(mut lane: Lane) -> Lane {
+    [lane[0], lane[1], lane[2], lane[3]] = HELD_LANE_PREFIX;
+    lane
+}
+
+#[must_use]
+pub fn is_held_lane(lane: Lane) -> bool {
+    lane.starts_with(&HELD_LANE_PREFIX)
+}
 
 /// Returns the position for the first job in an empty queue. The index may still contain the
 /// deleted rows of earlier jobs. The position is based on the clock, so it is higher than theirs,

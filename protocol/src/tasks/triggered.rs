@@ -74,6 +74,8 @@ impl TriggeredTask<'_> {
 /// records the new task does not have. The task fails before a worker begins it.
 pub fn mark_restarted(task: &mut Task, earlier: TaskId) {
     if let Some(record) = &mut task.queue {
+        // A retry starts again on purpose, so it must not share the earlier task's keys.
+        record.key_seed = None;
         record.restart_reason = Some(format!(
             "The task {earlier} had recorded steps for this message when its handler was removed. This \
              task would repeat them. To continue from those steps, retry the earlier task. To start again \

@@ -301,6 +301,7 @@ export const REQUESTS = {
   "GET /admin/search": (cast) => ({ query: { q: cast.client.id }, lists: cast.client.id }),
   "GET /admin/tasks/{id}": onTask(),
   "POST /admin/tasks/{id}/cancel": onTask({}),
+  "POST /admin/tasks/{id}/release": onTask({}),
   "POST /admin/tasks/{id}/answers": made("asking", answers("q", true)),
   "POST /admin/tasks/{id}/retry": (cast) => REQUESTS["POST /tasks/{id}/retry"](cast),
   "POST /admin/tasks/{id}/reassign": (cast) => REQUESTS["POST /tasks/{id}/reassign"](cast),

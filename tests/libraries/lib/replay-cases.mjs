@@ -1,7 +1,10 @@
 // A replay is the same run, or its task stops before any effect is repeated, skipped or mismatched.
 
 import assert from "node:assert/strict";
+import { list } from "../../harness/admin.mjs";
+import { range } from "../../harness/hosted-load.mjs";
 import { until } from "../../harness/server.mjs";
+import { sized } from "../../harness/size.mjs";
 import { ONE_SLOT, replayed, step } from "./long-running.mjs";
 import { answer, failureOf, questionOf, textOf, warningsOf } from "./project.mjs";
 
@@ -11,6 +14,8 @@ const noting = (name, ...more) => step(name, ["note", name], ...more);
 /** Fails in the first attempt, and asks for the next try at once. */
 const SHIP = noting("ship", ["first", [["retry", 0]]]);
 const RENAMED = ["byRelease", [noting("charge")], [noting("pay")]];
+
+const PARKED_RUNS = sized(10, 100);
 
 const holdOf = (task) => until("the task is held", async () => (await task.get()).hold);
 
@@ -112,12 +117,30 @@ export const REPLAY_CASES = {
 
 /** These replace their workers. */
 export const HOLD_CASES = {
-  async "a deploy that does not match holds its tasks, and the rollback continues them"(projects) {
+  async [`${PARKED_RUNS} parked runs meet a deploy that renames a step, and the rollback completes them`](projects) {
     const project = await projects.fresh();
-    const undone = ["stepWith", { name: "reserve", undo: "script" }, []];
+    const reserve = ["stepWith", { name: "reserve", undo: "script" }, [["note", "reserve"]]];
+    const tasks = await parkedBeforeDeploy(project, range(PARKED_RUNS).map(() => [reserve, RENAMED]));
+
+    await project.worker(NEW_RELEASE);
+    for (const task of tasks) assert.equal((await holdOf(task)).step, "charge");
+    const alerts = () => list(project.server, project.owner, "alerts");
+    const alert = await until("the alert", async () => (await alerts()).find(({ type }) => type === "held_tasks"));
+    assert.match(alert.message, /"script" are held at the step "charge"/);
+
+    await project.worker();
+    for (const task of tasks) {
+      await task.result();
+      const { cleanups } = await project.get(`/tasks/${task.id}/cleanups`);
+      assert.deepEqual(project.notes(task), ["reserve", "charge", "after"]);
+      assert.deepEqual([(await task.get()).hold, cleanups.map(({ status }) => status)], [undefined, ["skipped"]]);
+    }
+  },
+
+  async "a changed child input, an added step and other text before a question hold their tasks too"(projects) {
+    const project = await projects.fresh();
     const added = ["byRelease", [], [noting("added")]];
-    const [renamed, reworded, extended, rewritten] = await parkedBeforeDeploy(project, [
-      [undone, RENAMED],
+    const tasks = await parkedBeforeDeploy(project, [
       [["refer", "call", "release", []]],
       [added, noting("charge")],
       [
@@ -125,21 +148,19 @@ export const HOLD_CASES = {
         ["approve", "Send?", "send", 1],
       ],
     ]);
-    const tasks = [renamed, reworded, extended, rewritten];
 
     await project.worker(NEW_RELEASE);
     const holds = await Promise.all(tasks.map(holdOf));
     assert.deepEqual(
       holds.map(({ reason, step }) => [reason, step]),
-      ["charge", "script", "charge", "send"].map((step) => ["replay_diverged", step]),
+      ["script", "charge", "send"].map((step) => ["replay_diverged", step]),
     );
-    assert.deepEqual(project.notes(...tasks), ["charge", "charge"]);
+    assert.deepEqual(project.notes(...tasks), ["charge"]);
 
     await project.worker();
     await Promise.all(tasks.map((task) => task.result()));
-    assert.deepEqual(project.notes(...tasks).sort(), [...tasks.map(() => "after"), "charge", "charge"]);
-    assert.deepEqual([(await project.children(renamed)).length, (await project.children(reworded)).length], [0, 1]);
-    assert.equal((await renamed.get()).hold, undefined);
+    assert.deepEqual(project.notes(...tasks).sort(), [...tasks.map(() => "after"), "charge"]);
+    assert.equal((await project.children(tasks[0])).length, 1);
   },
 
   async "a strict worker fails a task that does not match"(projects) {

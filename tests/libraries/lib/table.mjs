@@ -50,7 +50,7 @@ export const LONG_RUNNING_CASES = {
 
 export function runTable(language, cases = CASES) {
   describe(`the library: ${language}`, { concurrency: 3 }, () => {
-    const open = onNode(STEP_RESULT_LIMIT);
+    const open = onNode([...STEP_RESULT_LIMIT, "alerts.every_ms=1000"]);
     const withWorker = sharedWorkers(open, language);
     for (const [name, check] of Object.entries(cases))
       test(name, { timeout: sized(300_000, 1_200_000) }, (t) =>

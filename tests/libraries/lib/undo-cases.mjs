@@ -43,6 +43,29 @@ export const UNDO_CASES = {
     assert.notEqual(second.key, first.key);
   },
 
+  async "a plain retry gives new keys to the steps that were undone, also in a child, and to no others"(projects) {
+    const project = await projects.withWorker(UNDOS);
+    const charge = undoable("charge", ["effect", "charge"]);
+    const shipOnce = () => step("ship", ["effect", "ship"], ["once", randomUUID(), [["fatal", "broken"]]]);
+
+    for (const script of [
+      [charge, shipOnce()],
+      [["call", "script", [charge]], shipOnce()],
+      [["call", "script", [charge, shipOnce()]]],
+    ]) {
+      const task = await project.submit(script);
+      await failureOf(task);
+      const retry = await task.retry();
+      await retry.result();
+
+      const children = await Promise.all([task, retry].map((parent) => project.children(parent)));
+      const ids = [task, retry, ...children.flat()].map(({ id }) => id);
+      const effects = printed(project, "effect").filter((line) => ids.includes(line.task));
+      const keyCount = (name) => new Set(effects.filter(({ op }) => op === name).map(({ key }) => key)).size;
+      assert.deepEqual([effects.length, keyCount("charge"), keyCount("ship")], [4, 2, 1], JSON.stringify(script));
+    }
+  },
+
   async "a caught error of a step with an undo is reported, unless a later try has finished the step"(projects) {
     const project = await projects.withWorker(UNDOS);
     const caught = await project.submit([["try", [undoable("charge", ["throw", "no response"])]]]);

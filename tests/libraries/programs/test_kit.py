@@ -230,6 +230,21 @@ def test_a_retry_is_not_waited_for_and_a_failure_is_raised(muster):
         muster.run("job", tries_max=2)
 
 
+def test_it_says_why_a_task_is_held(muster, monkeypatch):
+    serve(muster, lambda task: [task.step("charge", int), task.sleep(DAY)])
+    muster.client.submit("job")
+    muster.skip(0)
+    old_worker, serving = muster._serving.pop()
+    old_worker.stop()
+    serving.result()
+
+    serve(muster, lambda task: [task.step("pay", int), task.sleep(DAY)])
+    faster = SimpleNamespace(monotonic=lambda: 10 * time.monotonic(), sleep=time.sleep)
+    monkeypatch.setattr("muster_agents.testing.time", faster)
+    with pytest.raises(TimeoutError, match="held at 'charge', because its code has changed"):
+        muster.skip(2 * DAY)
+
+
 def test_it_says_what_is_missing(monkeypatch):
     with TestServer(timeout=10) as muster:
         serve(muster, lambda task: task.ask("Which?"))

@@ -15,7 +15,7 @@ use muster_protocol::base::ids::{AgentId, TaskId, UserId};
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::hosted::names::InstanceKey;
 use muster_protocol::money::negotiation::agreement::Agreement;
-use muster_protocol::reports::backlog::{BacklogCounts, QueueLoad};
+use muster_protocol::reports::backlog::{BacklogCounts, HeldGroup, QueueLoad};
 
 use super::{PageRequest, ResultPage, StoreResult};
 
@@ -102,6 +102,7 @@ pub trait AdminStore: Send + Sync + 'static {
     /// Finds the tasks that were created with an agreement, newest first. Only the buyer's next
     /// 10,000 tasks after the agreement are examined.
     async fn agreement_tasks(&self, agreement: Agreement) -> StoreResult<Vec<TaskId>>;
+    async fn held_groups(&self, limit: usize) -> StoreResult<Vec<HeldGroup>>;
     /// Lists the queues that may have a problem. A queue is listed if it has stuck tasks. A queue
     /// is also listed if tasks are waiting in it and none of its tasks is running. Each owner gets
     /// an equal share of the `limit`.

@@ -490,6 +490,7 @@ impl ReaderDelivery<'_> {
             truncated,
             status: self.task.record.status.as_str(),
             outcome: None,
+            is_held: self.task.record.current_hold().is_some(),
         };
 
         match self.replica.log.read(cursor, last_seq, bytes_max) {

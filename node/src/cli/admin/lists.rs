@@ -42,7 +42,7 @@ pub(crate) enum ListCommand {
         /// Include only the tasks of this end user.
         #[arg(long)]
         user: Option<String>,
-        /// Filter by status: open, waiting, parked, held (queued by a rule), stuck, dead_letter, pending, in_progress,
+        /// Filter by status: open, waiting, parked, held (also by a rule), stuck, dead_letter, pending, in_progress,
         /// completed, failed or cancelled.
         #[arg(long)]
         status: Option<String>,
@@ -311,8 +311,8 @@ pub(crate) fn format_duration(ms: &Value) -> String {
         .map_or_else(|| output::format_value(ms), report::format_duration)
 }
 
-/// Formats a task's status. If the task has a reason for not running, such as a rule that holds it
-/// back, that reason is shown instead.
+/// Formats a task's status. If the task has a reason for not running, such as a hold or a rule,
+/// that reason is shown instead.
 pub(crate) fn format_task_status(task: &Value) -> String {
     let reasons: Vec<String> = task["waiting_for"]
         .as_array()
@@ -321,6 +321,10 @@ pub(crate) fn format_task_status(task: &Value) -> String {
         .map(output::format_value)
         .collect();
 
+    if task["hold"].is_object() {
+        let reason = task["hold"]["reason"].as_str();
+        return reason.map_or_else(|| "held".to_owned(), |reason| format!("held ({reason})"));
+    }
     if task["held_by"].is_string() {
         return format!("held by {}", output::format_value(&task["held_by"]));
     }

@@ -24,10 +24,10 @@ const AFTER_RESTORE_CHECKLIST: &str = "All changes made after the backup are und
   - revoke the keys and tokens that were revoked after the backup;
   - suspend the users and agents that were suspended after the backup;
   - erase again the users, agents, end users, conversations and tasks that were erased after the backup;
-  - cancel the open tasks that ended after the backup, or workers will run them again;
   - delete or pause the schedules that were deleted or paused after the backup;
   - repeat credits, debits and transfers that were made after the backup.
-Scheduled runs, hosted agents' timers, messages and webhook events from after the backup may be repeated.";
+The open tasks are held. List them with `muster tasks --status held`, and then release or cancel them.
+Hosted agents' timers, messages and webhook events from after the backup may be repeated.";
 
 /// Copies the configured store into a file. Returns the message to print.
 ///

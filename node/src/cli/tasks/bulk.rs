@@ -1,5 +1,5 @@
 //! `muster bulk`: counts the tasks that match a filter, asks for confirmation, and then retries,
-//! cancels or answers those tasks.
+//! cancels, releases or answers those tasks.
 
 use std::io::IsTerminal;
 
@@ -20,6 +20,8 @@ pub(crate) enum BulkCommand {
     Retry(BulkArguments),
     /// Cancel the matching open tasks.
     Cancel(BulkArguments),
+    /// Let the matching held tasks continue, for example after a restore.
+    Release(BulkArguments),
     /// Answer a question in every matching task that is waiting for the answer.
     Answer {
         /// The id of the question.
@@ -37,7 +39,7 @@ pub(crate) struct BulkArguments {
     /// Include only the tasks of this end user.
     #[arg(long)]
     user: Option<String>,
-    /// Include only tasks with this status. `retry` accepts failed or cancelled. `cancel` and `answer` accept pending
+    /// Include only tasks with this status. `retry` accepts failed or cancelled. The other commands accept pending
     /// or in_progress.
     #[arg(long)]
     status: Option<String>,
@@ -70,6 +72,7 @@ pub(crate) async fn run(command: BulkCommand) -> Result<(), RunError> {
     let (action, mut request, filter) = match command {
         BulkCommand::Retry(filter) => ("retry", Map::new(), filter),
         BulkCommand::Cancel(filter) => ("cancel", Map::new(), filter),
+        BulkCommand::Release(filter) => ("release", Map::new(), filter),
         BulkCommand::Answer {
             question,
             value,

@@ -101,7 +101,7 @@ pub(crate) async fn run(
         questions: VecDeque::new(),
     };
 
-    // If no worker may claim the task, the library prints the reason while `follow` waits.
+    // If the task is held or no worker may claim it, the library prints the reason while `follow` waits.
     let result = tokio::select! {
         result = Box::pin(reader.follow()) => Some(result),
         () = wait_for_shutdown_signal() => None,

@@ -1,4 +1,4 @@
-//! `muster task`: shows, watches, answers, cancels, retries, reassigns or deletes one task.
+//! `muster task`: shows, watches, answers, cancels, releases, retries, reassigns or deletes one task.
 
 use clap::{Args, Subcommand};
 use http::Method;
@@ -40,7 +40,10 @@ pub(crate) enum TaskCommand {
         #[arg(long)]
         descendants: bool,
     },
-    /// Retry a failed or cancelled task. The retry is a new task that skips the steps that already finished.
+    /// Let a held task continue.
+    Release(SingleTaskArguments),
+    /// Retry a failed or cancelled task. The retry is a new task that skips the steps that already finished. With
+    /// --from, a held task is cancelled and retried.
     Retry {
         #[command(flatten)]
         target: SingleTaskArguments,
@@ -145,6 +148,7 @@ pub(crate) async fn run(command: TaskCommand) -> Result<(), RunError> {
             };
             (target, "cancel", "Cancelled", body)
         }
+        TaskCommand::Release(target) => (target, "release", "Released", json!({})),
         TaskCommand::Retry { target, from } => {
             let body = match from {
                 Some(step) => match step.parse::<u32>() {

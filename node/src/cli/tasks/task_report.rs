@@ -281,6 +281,8 @@ pub(crate) fn render(task: &Value, now: Timestamp) -> String {
     let fields = [
         ("Task", format_value(&task["id"])),
         ("Status", format_task_status(task)),
+        ("Held at", format_value(&task["hold"]["step"])),
+        ("Cause", format_value(&task["hold"]["message"])),
         ("Waits for", format_value(&task["awaited_events"])),
         ("Capability", format_value(&task["capability"])),
         ("Client", agent_name(&task["client"])),

@@ -5,7 +5,7 @@
 //! `caller_on_behalf_of(agent)` lets the operator act with that agent's rights. A user gains
 //! nothing from the call, and acts with their own rights.
 
-use muster_actors::tasks::access::TaskRequester;
+use muster_actors::tasks::access::{TaskInspector, TaskRequester};
 use muster_protocol::base::error_code::ErrorCode;
 use muster_protocol::base::ids::{ConnectionId, MessageId, ScheduleId, TaskId};
 use muster_protocol::messages::message::StatusView;
@@ -13,7 +13,9 @@ use muster_protocol::schedules::request::SchedulePatch;
 use muster_protocol::schedules::schedule::{Schedule, ScheduleRun};
 use muster_protocol::schedules::view::ScheduleView;
 use muster_protocol::tasks::finish_requests::CancelRequest;
+use muster_protocol::tasks::lifecycle::event::JobEvent;
 use muster_protocol::tasks::record::questions::{AnswersRequest, OpenTaskQuestions};
+use muster_protocol::tasks::record::task_hold::not_held_error;
 use muster_protocol::tasks::record::{Task, TaskView};
 use muster_protocol::tasks::steps::retry::RetryRequest;
 use serde::Serialize;
@@ -50,6 +52,50 @@ pub async fn cancel_task(
     let task = Box::pin(cancellation.cancel_authorized(None, &task, body)).await?;
     administrator.audit("cancel task", &id);
     ApiResponse::ok(&task.client_view())
+}
+
+/// Releases a held task, so that it continues.
+///
+/// The caller must be the operator, or the owner of the task's client or worker. After a restore or a failover, the task may
+/// repeat steps, with the same idempotency keys. If its replay has diverged, every worker may try it again.
+#[utoipa::path(post, path = "/api/v1/admin/tasks/{id}/release",
+    params(("id" = TaskId, Path, description = "The task.")), security(("operator" = []), ("bearer" = [])),
+    responses((status = 200, body = Envelope<ReleasedTask>), ErrorResponses))]
+pub async fn release_task(
+    app: State,
+    administrator: Administrator,
+    Id(id): Id<TaskId>,
+) -> ApiResult {
+    let task = app.core.tasks.queries.get_without_input(id).await?;
+    if let Some(user) = administrator
+        .user()
+        .filter(|user| task.client_owner != Some(*user))
+    {
+        let access = &app.core.tasks.access;
+        if !access
+            .can_act_for_last_worker(TaskInspector::User(user), &task)
+            .await?
+        {
+            return Err(ErrorCode::NotFound.into());
+        }
+    }
+    if task.current_hold().is_none() {
+        return Err(not_held_error().into());
+    }
+
+    app.core
+        .queues
+        .calls
+        .apply(id, JobEvent::ReleaseHold)
+        .await?;
+    administrator.audit("release task", &id);
+    ApiResponse::ok(&ReleasedTask { id })
+}
+
+/// A task that is no longer held.
+#[derive(Serialize, ToSchema)]
+pub struct ReleasedTask {
+    id: TaskId,
 }
 
 /// Answers a task's open questions.
@@ -106,7 +152,7 @@ pub async fn answer_questions(
     Ok(open_questions)
 }
 
-/// Retries a failed or cancelled task as a new task.
+/// Retries a failed, cancelled or held task as a new task.
 ///
 /// The original client pays for the new task.
 #[utoipa::path(post, path = "/api/v1/admin/tasks/{id}/retry", request_body = Option<RetryRequest>,

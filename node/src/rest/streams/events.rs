@@ -185,6 +185,8 @@ fn encode(app: &App, events: Vec<StreamEvent>, current_generation: &mut u64) -> 
             StreamEvent::Chunk { seq, body } => {
                 write_chunk(&mut out, seq, STREAM_CHUNK, body.as_bytes())
             }
+            // Muster's own readers keep waiting for a held task.
+            StreamEvent::Held => {}
             // Reports that the agent that runs the task has gone offline or, if `is_over` is true,
             // that the agent is back online.
             StreamEvent::Stall { since, is_over } => {

@@ -25,6 +25,7 @@ pub async fn run_bulk_action(
     let action = match request.action {
         BulkAction::Retry => "retry tasks",
         BulkAction::Cancel => "cancel tasks",
+        BulkAction::Release => "release tasks",
         BulkAction::Answer => "answer tasks",
     };
     let (result, next) =
@@ -47,7 +48,7 @@ pub async fn run_bulk_action(
     })
 }
 
-/// Retries, cancels or answers the next 100 matching tasks, newest first.
+/// Retries, cancels, releases or answers the next 100 matching tasks, newest first.
 ///
 /// An agent can act on the tasks that it submitted. A user can act on the tasks of all their agents, and the operator can
 /// act on any task. The request is safe to repeat.

@@ -187,6 +187,7 @@ pub(super) const STORE_MIGRATIONS: &[Migration] = &[
     stopping!("93_direct_deadlines"),
     stopping!("94_deleted_usage"),
     stopping!("95_event_tags"),
+    stopping!("96_task_holds"),
 ];
 
 /// Migrations of the embedded analytics database, which is a separate file.

@@ -176,7 +176,10 @@ fn an_instruction_supersedes_no_turn_and_gives_no_title() {
 fn queue_supersedes_the_running_turn_only_if_that_waits_for_the_person() {
     let conversation = with_open(2);
     let signals = admit(&conversation, TurnBusyPolicy::Queue, conversation.head).unwrap();
-    assert_eq!(signals, [(id(1), Signal::CancelIfAsking(superseded()))]);
+    assert_eq!(
+        signals,
+        [(id(1), Signal::CancelIfAskingOrHeld(superseded()))]
+    );
     for (questions, status) in [
         (
             json!([{ "id": "q", "kind": "input" }]),

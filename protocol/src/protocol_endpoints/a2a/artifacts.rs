@@ -37,13 +37,6 @@ pub(super) struct OutputArtifact<'a> {
     pub parts: Vec<&'a StreamPart>,
 }
 
-/// For a part that came from another A2A server, returns the id of the part's artifact. The boolean
-/// is true if the part replaces the earlier content of that artifact.
-pub(in crate::protocol_endpoints) fn relayed_artifact(part: &StreamPart) -> Option<(String, bool)> {
-    let extra = A2A.extra_fields(part);
-    Some((extra.string("artifactId")?, extra.is_true(REPLACES_KEY)))
-}
-
 /// Returns the fields of the artifact that a part belongs to, or `None` if it belongs to no
 /// artifact.
 pub(super) fn artifact_fields(part: &StreamPart) -> Option<Object> {

@@ -21,7 +21,6 @@ pub mod error;
 pub mod request;
 pub mod view;
 
-pub(super) use self::artifacts::relayed_artifact;
 use super::extra::ProtocolName;
 
 pub const A2A: ProtocolName = ProtocolName("a2a");

@@ -30,7 +30,6 @@ use super::{
 use crate::base::ids::TaskId;
 use crate::base::json::Json;
 use crate::base::time::Timestamp;
-use crate::protocol_endpoints::a2a::relayed_artifact;
 use crate::protocol_endpoints::citations::{URL_CITATION, citations_in, shift_citation};
 use crate::protocol_endpoints::follower::{
     Encoder, INTERRUPTED, ResponseFlow, StreamFollower, TaskOutput, error_type_and_message,
@@ -59,9 +58,6 @@ pub struct CompletionEncoder {
     /// How many bytes of each part have been sent, by the part's sequence number.
     sent_bytes: HashMap<u64, usize>,
     has_content: bool,
-    /// The text that has been sent so far, by artifact id. It is used only if the task was relayed
-    /// to an A2A server.
-    sent_artifact_texts: HashMap<String, String>,
     /// The `finish_reason` and `usage` to report. For a task that was relayed to a model server,
     /// these values come from that server.
     summary: Object,
@@ -100,7 +96,6 @@ impl CompletionEncoder {
             after_seq,
             sent_bytes: HashMap::new(),
             has_content: false,
-            sent_artifact_texts: HashMap::new(),
             summary: Object::default(),
         }
     }
@@ -132,17 +127,6 @@ impl CompletionEncoder {
         // applies.
         if !delta.is_empty() && self.summary.has("finish_reason") {
             self.summary = self.summary.only(&["usage"]);
-        }
-
-        if let Some((artifact, replaces)) = relayed_artifact(part) {
-            let sent_text = self.sent_artifact_texts.entry(artifact).or_default();
-            // An A2A server can replace a draft with a final text, but Chat Completions cannot take
-            // back text that was sent. Often, the draft already ends with the final text. The final
-            // text is then skipped, so that the client does not see it twice.
-            if replaces && delta == part.text() && sent_text.ends_with(delta) {
-                return;
-            }
-            sent_text.push_str(delta);
         }
 
         self.write_token(
@@ -329,7 +313,7 @@ impl Encoder for CompletionEncoder {
             return ResponseFlow::Continue;
         }
 
-        let message = "the worker stopped partway through its answer, and this protocol \
+        let message = "the worker has taken back part of its answer, and this protocol \
             cannot retract streamed text. Discard the partial answer and send the request again";
         events.push(error_body(
             "server_error",

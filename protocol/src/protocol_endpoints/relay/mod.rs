@@ -17,12 +17,14 @@
 //! * [`response`] splits a response into events.
 //! * [`running_tools`] tracks the tools that an agent server may be running.
 //! * [`warnings`] reports what a request or a response has lost on the way.
+//! * [`written_parts`] takes back text that a server has replaced.
 
 pub(super) mod files;
 pub(super) mod messages;
 pub mod response;
 pub mod running_tools;
 pub mod warnings;
+pub mod written_parts;
 
 use std::collections::HashSet;
 

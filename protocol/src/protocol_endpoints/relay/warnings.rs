@@ -9,7 +9,7 @@ use serde::Serialize;
 use super::{ANSWER_TRUNCATED, EarlyEnd, RelayFailure, RelayedTask};
 use crate::base::json::Json;
 use crate::base::text::truncate_middle;
-use crate::protocol_endpoints::a2a::{A2A, relayed_artifact};
+use crate::protocol_endpoints::a2a::A2A;
 use crate::protocol_endpoints::ag_ui::AG_UI;
 use crate::protocol_endpoints::ai_sdk::AI_SDK;
 use crate::protocol_endpoints::history::Turn;
@@ -166,20 +166,6 @@ impl RelayWarning {
     #[must_use]
     pub fn into_failure(self) -> RelayFailure {
         RelayFailure::permanent(self.code, format!("{} {}", self.message, self.remedy))
-    }
-
-    /// Returns a warning if this part of a response shows that clients get a damaged answer.
-    #[must_use]
-    pub fn for_part(part: &StreamPart) -> Option<Self> {
-        let replaces_text =
-            part.is_answer_text() && relayed_artifact(part).is_some_and(|(_, replaces)| replaces);
-        replaces_text.then(|| Self {
-            code: "output_not_taken_back",
-            message: "The A2A server replaced an artifact that it had already sent. A client that \
-                      cannot retract streamed text has received both versions."
-                .into(),
-            remedy: "Read the answer without streaming, or make the server append to its artifact.",
-        })
     }
 
     /// The warning for a model server's response that has no token counts.

@@ -27,6 +27,12 @@ fn stream(outputs: &[Value]) -> Vec<Chunk> {
         match output {
             Value::Null => claim.attempt += 1,
             Value::String(text) => new.content = text.clone().into(),
+            part if *part == restart_step() => {
+                new.part = Some(ChunkPart {
+                    discards_all: true,
+                    ..ChunkPart::plain(Json::from_value(&StreamPart::new(PartKind::Step)))
+                });
+            }
             part => {
                 let part = Json::from_value(
                     &StreamPart::parse(&Json::from_value(part), "part", PartKind::ALL).unwrap(),
@@ -41,6 +47,10 @@ fn stream(outputs: &[Value]) -> Vec<Chunk> {
     }
 
     chunks
+}
+
+fn restart_step() -> Value {
+    json!({ "type": "step", "restart": true })
 }
 
 fn fold(outputs: &[Value]) -> PartFolder {
@@ -63,6 +73,7 @@ fn output() -> impl Strategy<Value = Value> {
             json!({ "type": "tool_result", "call": id, "output": 1 }),
             json!({ "type": "data", "id": id, "name": "n", "data": text, "transient": flag }),
             json!({ "type": "step" }),
+            restart_step(),
             json!({ "type": "answer", "question": id, "value": flag }),
             Value::Null,
         ])
@@ -78,6 +89,9 @@ fn without_losses(outputs: &[Value]) -> Vec<Value> {
                 .pop_if(|last| last["type"] != "step" && last["type"] != "answer")
                 .is_some()
             {}
+        } else if *output == restart_step() {
+            kept.retain(|earlier| earlier["type"] == "answer");
+            kept.push(json!({ "type": "step" }));
         } else {
             kept.push(output.clone());
         }

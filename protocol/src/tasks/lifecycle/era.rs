@@ -11,7 +11,6 @@ use serde::{Deserialize, Serialize};
 
 use crate::base::database_history::{CommitLoss, DatabaseHistory};
 use crate::base::time::Timestamp;
-use crate::tasks::record::warnings::TaskWarning;
 use crate::tasks::record::{Task, TaskStatus};
 
 /// What the nodes' testimony says about the tasks that no witness has named.
@@ -89,16 +88,18 @@ pub struct EraEntry {
     pub found_version: Timestamp,
     /// The socket of the task's claim.
     pub found_socket: Option<u64>,
-    /// Whether the claim from before the failover has been verified, replaced or warned about.
+    /// Whether the claim from before the failover has been verified, replaced or held.
     pub is_settled: bool,
     /// Whether the claim was settled after the previous failover. That holds again if this era's
     /// failover proves lossless.
     #[serde(default)]
     pub was_settled_before: bool,
-    /// Whether the task has skipped attempt numbers and told its readers to start over. Later
-    /// reports of lost work then change nothing.
+    /// Whether the task has skipped attempt numbers and told its readers to start over.
     pub has_restarted: bool,
-    /// Set if the task continues although nobody could verify its claim.
+    /// Whether the task has been held for a restart. Later reports of a loss do not hold it again.
+    #[serde(default)]
+    pub was_held: bool,
+    /// Set if the task keeps its output although nobody could verify its claim.
     pub possible_loss_at: Option<Timestamp>,
 }
 
@@ -116,16 +117,6 @@ pub enum LostCommit {
     Unknown,
 }
 
-/// Returns the warning for a task that may have lost commits, and has not been stopped.
-pub(super) fn possible_loss_warning(now: Timestamp) -> TaskWarning {
-    TaskWarning::from_server(
-        "possible_loss",
-        "A database failover may have lost some of the task's progress or output.",
-        "Check the task's output and effects, and run the task again if they are incomplete.",
-        now,
-    )
-}
-
 /// Returns whether a failover has lost an ending with the status `seen`, and the stored task does
 /// not say so yet.
 #[must_use]
@@ -135,8 +126,8 @@ pub fn has_lost_ending(seen: TaskStatus, stored: &Task) -> bool {
     }
 
     let record = stored.queue.as_deref();
-    let has_warning = record.is_some_and(|record| record.possible_loss_at.is_some());
-    seen != TaskStatus::Completed && !has_warning
+    let is_marked = record.is_some_and(|record| record.possible_loss_at.is_some());
+    seen != TaskStatus::Completed && !is_marked
 }
 
 /// A witness's report about one task.
@@ -152,7 +143,7 @@ pub struct TaskLoss {
 
 impl TaskLoss {
     /// Returns whether a task with this status has completed before the report could stop it. Such
-    /// a task can only get a warning.
+    /// a task only gets a `possible_loss_at`.
     #[must_use]
     pub fn is_overtaken_by(self, status: TaskStatus) -> bool {
         let is_irreparable = matches!(

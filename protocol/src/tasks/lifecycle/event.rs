@@ -95,6 +95,8 @@ pub enum WorkerAction {
         error: Json,
         /// What the worker's side may read. The server adds this before the action is applied.
         divergence: Option<Box<Divergence>>,
+        /// Whether the task's client has another owner than the worker. The server sets this too.
+        is_from_seller: bool,
     },
     /// Reports that the worker passed the job to a host process, and then lost that host. The
     /// worker itself is still alive.
@@ -173,9 +175,9 @@ pub enum Signal {
     /// Like `Cancel`, but sent because an ancestor has failed. The cancelled task still accepts
     /// external events, because a retry of the ancestor will continue this task.
     Orphan(Json),
-    /// Like `Cancel`, but applies only if the task has open questions, and the end user is allowed
-    /// to answer all of those questions.
-    CancelIfAsking(Json),
+    /// Like `Cancel`, but applies only if the task is held, or has open questions that the end user
+    /// is all allowed to answer.
+    CancelIfAskingOrHeld(Json),
     /// Cancels a conversation turn (a task that answers one message), because a new turn interrupts
     /// it. A turn ignores this signal if it is still waiting to start and was created by the
     /// application's backend or by another task. Otherwise, a turn such as a scheduled reminder
@@ -243,7 +245,10 @@ pub enum Signal {
 impl WorkerAction {
     /// Makes a seller's failure also store the whole error for the seller's side.
     #[must_use]
-    pub fn with_private_error(self, error: PrivateError) -> Self {
+    pub fn with_private_error(mut self, error: PrivateError) -> Self {
+        if let Self::Diverge { is_from_seller, .. } = &mut self {
+            *is_from_seller = true;
+        }
         Self::Wait(Box::new(WaitRequest {
             worker_owner: error.seller.owner,
             private_error: Some(Box::new(error)),
@@ -378,6 +383,8 @@ pub enum JobEvent {
         /// Whether the client has asked to discard the task's progress.
         starts_over: bool,
     },
+    /// A person lets the held task continue.
+    ReleaseHold,
     /// The client has sent the input that the worker was waiting for.
     InputProvided,
     /// The client accepts the result.
@@ -549,6 +556,7 @@ pub enum JobEffect {
     KeeperDismissed(Keeper, ClaimEndReason),
     /// The task is now held.
     Held,
+    HoldReleased,
     /// This agent lost or released the job. Muster counts these incidents, called strikes, for each
     /// agent.
     Strike(AgentId),

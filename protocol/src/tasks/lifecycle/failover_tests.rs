@@ -3,7 +3,6 @@
 use super::era::{DoubtfulFailover, LostCommit, NodeEvidence, TaskLoss, has_lost_ending};
 use super::event::{JobEvent, WorkerAction, WorkerIdentity, WorkerSocket};
 use super::job::Job;
-use super::machine::COMMITS_LOST;
 use super::state::JobPhase;
 use crate::base::database_history::{CommitLoss, DatabaseHistory};
 use crate::base::error_code::ErrorCode;
@@ -11,8 +10,7 @@ use crate::base::ids::{AgentId, TaskId, UserId};
 use crate::base::json::Json;
 use crate::base::time::Timestamp;
 use crate::tasks::fixture::TaskBuilder;
-use crate::tasks::record::warnings::STRICT_STOP;
-use crate::tasks::record::{TaskRequest, TaskStatus, error_type};
+use crate::tasks::record::{TaskRequest, TaskStatus};
 
 const ERA: u64 = 1_000;
 const AGENT: AgentId = AgentId::from_bytes([1; 16]);
@@ -71,7 +69,15 @@ fn report(job: &mut Job, commit: LostCommit, attempt: u32, version: Option<i64>)
 
 fn has_failed_clearly(job: &Job) -> bool {
     let error = job.task().unwrap().error.as_ref();
-    error.is_some_and(|error| error.as_str().contains(COMMITS_LOST))
+    error.is_some_and(|error| error.as_str().contains("commits_lost"))
+}
+
+fn hold_reason(job: &Job) -> Option<&'static str> {
+    job.task().unwrap().hold_view(|_| false)?.reason
+}
+
+fn release(job: &mut Job) {
+    apply(job, NodeEvidence::Complete, &JobEvent::ReleaseHold).unwrap();
 }
 
 #[test]
@@ -83,45 +89,23 @@ fn a_claim_without_testimony_is_judged_by_the_nodes_evidence() {
         (old, old, 3, LossCertain, "completed"),
         (old, new, 3, Complete, "completed"),
         (old, new, 3, Awaited, "refused"),
-        (old, new, 3, LossPossible, "restarted"),
-        (old, new, 1, LossPossible, "warned"),
-        (old, new, 3, LossCertain, "restarted"),
-        (old, new, 1, LossCertain, "failed"),
+        (old, new, 3, LossPossible, "held"),
+        (old, new, 1, LossPossible, "held"),
+        (old, new, 1, LossCertain, "held"),
         (REST, REST, 1, Complete, "completed"),
-        (REST, REST, 3, LossPossible, "warned"),
-        (REST, REST, 3, LossCertain, "restarted"),
+        (REST, REST, 3, LossPossible, "held"),
+        (REST, REST, 3, LossCertain, "held"),
     ] {
         let mut job = claimed(claimant, tries_max);
         let result = apply(&mut job, evidence, &complete(caller));
-        let has_warning = job.task().unwrap().view().possible_loss_at.is_some();
+        let is_held = hold_reason(&job) == Some("possible_loss");
         let outcome = match (result, job.state.status()) {
-            (Ok(()), TaskStatus::Completed) if has_warning => "warned",
             (Ok(()), TaskStatus::Completed) => "completed",
             (Err(ErrorCode::StoreUnavailable), TaskStatus::InProgress) => "refused",
-            (Err(ErrorCode::ClaimLost), TaskStatus::Pending) => "restarted",
-            (Err(ErrorCode::TaskNotActive), _) if has_failed_clearly(&job) => "failed",
+            (Err(ErrorCode::ClaimLost), TaskStatus::Pending) if is_held => "held",
             _ => "inconsistent",
         };
         assert_eq!(outcome, expected, "{caller:?} {tries_max} {evidence:?}");
-    }
-}
-
-#[test]
-fn an_unverified_claim_gets_a_warning_which_stops_a_strict_workers_task() {
-    for is_strict in [false, true] {
-        let mut job = claimed(on_socket(7), 1);
-        job.state.is_strict = is_strict;
-        let result = apply(
-            &mut job,
-            NodeEvidence::LossPossible,
-            &complete(on_socket(8)),
-        );
-
-        let task = job.task().unwrap();
-        assert_eq!(task.view().warnings[0].code, "possible_loss");
-        assert_eq!(result.is_err(), is_strict);
-        let stored_type = task.error.as_ref().and_then(error_type);
-        assert_eq!(stored_type.as_deref(), is_strict.then_some(STRICT_STOP));
     }
 }
 
@@ -150,9 +134,11 @@ fn is_stream_in_doubt(job: &Job, evidence: NodeEvidence) -> bool {
 fn a_stream_is_in_doubt_unless_a_witness_vouches_for_it() {
     use NodeEvidence::{Awaited, Complete, LossPossible};
 
-    let mut unverified = claimed(REST, 3);
+    let mut unverified = direct(TaskStatus::InProgress);
     assert!(!is_stream_in_doubt(&unverified, Complete));
     assert!(is_stream_in_doubt(&unverified, LossPossible));
+    apply(&mut unverified, LossPossible, &complete(REST)).unwrap_err();
+    release(&mut unverified);
     apply(&mut unverified, LossPossible, &complete(REST)).unwrap();
     assert!(is_stream_in_doubt(&unverified, LossPossible));
 
@@ -204,10 +190,11 @@ fn the_attempt_number_of_a_lost_claim_is_not_issued_again() {
 }
 
 #[test]
-fn a_loss_restarts_a_task_once_however_many_witnesses_report_it() {
+fn a_loss_holds_a_task_once_however_many_witnesses_report_it() {
     let mut job = claimed(on_socket(7), 3);
     report(&mut job, LostCommit::Work, 1, None);
-    assert_eq!(job.state.phase, JobPhase::Queued);
+    assert_eq!(job.state.phase, JobPhase::Unreleased);
+    release(&mut job);
 
     let claim = JobEvent::Claim(on_socket(8), None);
     apply(&mut job, NodeEvidence::Complete, &claim).unwrap();
@@ -229,14 +216,16 @@ fn a_version_is_compared_with_the_task_as_the_failover_left_it() {
 }
 
 #[test]
-fn a_task_fails_if_running_it_again_cannot_repair_the_loss() {
+fn a_task_is_held_whatever_it_has_lost_and_however_few_tries_it_has() {
     for (mut job, commit) in [
         (claimed(REST, 3), LostCommit::Input),
         (claimed(REST, 1), LostCommit::Work),
         (queued(1), LostCommit::Work),
     ] {
         report(&mut job, commit, 1, None);
-        assert!(has_failed_clearly(&job), "{commit:?}");
+        assert_eq!(hold_reason(&job), Some("commits_lost"), "{commit:?}");
+        release(&mut job);
+        assert_eq!(job.state.phase, JobPhase::Queued, "{commit:?}");
     }
 }
 
@@ -257,7 +246,7 @@ fn direct(status: TaskStatus) -> Job {
 }
 
 #[test]
-fn a_completion_that_overtakes_a_lost_cancellation_gets_a_warning() {
+fn a_completion_that_overtakes_a_lost_cancellation_is_marked() {
     let mut job = direct(TaskStatus::Completed);
     let is_lost = |seen, job: &Job| has_lost_ending(seen, job.task().unwrap());
     report(&mut job, LostCommit::Work, 1, None);
@@ -268,12 +257,11 @@ fn a_completion_that_overtakes_a_lost_cancellation_gets_a_warning() {
     let task = job.task().unwrap();
     assert_eq!(task.status, TaskStatus::Completed);
     assert!(task.view().possible_loss_at.is_some());
-    assert_eq!(task.view().warnings[0].code, "possible_loss");
     assert!(!is_lost(TaskStatus::Cancelled, &job));
 }
 
 #[test]
-fn a_direct_task_without_a_witness_fails_or_gets_a_warning() {
+fn a_direct_task_without_a_witness_fails_or_is_held() {
     use NodeEvidence::{LossCertain, LossPossible};
     use TaskStatus::{Failed, InProgress, Pending};
     let unknown = JobEvent::CommitLost(TaskLoss {
@@ -293,7 +281,9 @@ fn a_direct_task_without_a_witness_fails_or_gets_a_warning() {
         let task = job.task().unwrap();
         assert_eq!(task.status, expected);
         assert_eq!(has_failed_clearly(&job), expected == Failed);
-        assert_eq!(task.view().possible_loss_at.is_some(), expected != Failed);
+        assert_eq!(hold_reason(&job).is_some(), expected != Failed);
+        // The cleanups of the failed task are held too.
+        assert!(job.state.waits.needs_release());
     }
 }
 

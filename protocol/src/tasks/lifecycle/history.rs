@@ -49,7 +49,7 @@ pub fn timeline_events(job: &Job) -> Vec<TimelineEvent> {
         // A task that is blocked from the start is waiting for an earlier task to end. Such a task
         // is either a cleanup or a turn of a conversation, because only those two kinds of task run
         // one after another.
-        let reason = if created.is_blocked() {
+        let reason = if created.is_blocked() && created.current_hold().is_none() {
             Some(if task.cleanup().is_some() {
                 "cleanup"
             } else {
@@ -104,7 +104,8 @@ pub fn timeline_events(job: &Job) -> Vec<TimelineEvent> {
             JobEffect::Answered { .. } => ("task_answered", None),
             JobEffect::Parked(agent) => ("task_parked", Some(*agent)),
             JobEffect::Woken | JobEffect::AllowedByRules => ("task_woken", None),
-            JobEffect::BlockedByRule(_) => ("task_held", None),
+            JobEffect::BlockedByRule(_) | JobEffect::Held => ("task_held", None),
+            JobEffect::HoldReleased => ("task_hold_released", None),
             JobEffect::Reassigned { by, .. } => ("task_reassigned", Some(*by)),
             JobEffect::Ended(outcome, by) => (outcome.timeline_event(), *by),
             _ => continue,
@@ -114,7 +115,7 @@ pub fn timeline_events(job: &Job) -> Vec<TimelineEvent> {
             JobEffect::Requeued(_, reason, _, message) => {
                 (Some(reason.as_str().into()), message.as_deref())
             }
-            JobEffect::Parked(_) => (
+            JobEffect::Parked(_) | JobEffect::HoldReleased => (
                 Some(
                     job.state
                         .waits
@@ -128,6 +129,11 @@ pub fn timeline_events(job: &Job) -> Vec<TimelineEvent> {
                 None,
             ),
             JobEffect::BlockedByRule(rule) => (Some("rule".into()), Some(rule.as_str())),
+            // The timeline has several owners as readers, so it does not name a worker's mismatch.
+            JobEffect::Held => {
+                let hold = task.hold_view(|_| false);
+                (Some("hold".into()), hold.and_then(|hold| hold.reason))
+            }
             JobEffect::Answered { answer, .. } => (
                 job.state.waits.questions().next().map(|_| "input".into()),
                 answer.staff_name.as_deref(),

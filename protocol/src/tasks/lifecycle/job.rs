@@ -32,7 +32,7 @@ use std::sync::Arc;
 use serde::Deserialize;
 use smol_str::SmolStr;
 
-use super::era::{DoubtfulFailover, EraEntry, possible_loss_warning};
+use super::era::{DoubtfulFailover, EraEntry};
 use super::event::{ClaimEndReason, JobEffect, JobEvent, Signal, WaitRequest, WorkerAction};
 use super::machine::{DEADLINE_EXCEEDED, INPUT_EXPIRED, claim_lost};
 use super::state::{ClaimLiveness, JobClaim, JobPhase, JobState};
@@ -231,6 +231,8 @@ impl Job {
     #[must_use]
     pub fn new_task(task: Arc<Task>) -> Self {
         let mut job = Self::from_stored_task(Task::clone(&task), None);
+        job.effects
+            .extend(task.current_hold().map(|_| JobEffect::Held));
         job.as_created = Some(task);
         job.is_changed = true;
         job
@@ -246,6 +248,8 @@ impl Job {
         let is_delayed = record.available_at > task.created_at;
         let first_phase = if is_delayed {
             JobPhase::Delayed(record.available_at)
+        } else if record.waits.needs_release() {
+            JobPhase::Unreleased
         } else {
             JobPhase::Queued
         };
@@ -503,6 +507,7 @@ impl Job {
                 is_settled: self.as_created.is_some(),
                 was_settled_before: self.state.era.is_some_and(|entry| entry.is_settled),
                 has_restarted: false,
+                was_held: false,
                 possible_loss_at: None,
             });
         }
@@ -520,14 +525,13 @@ impl Job {
     }
 
     /// Marks a completed task, which would have been stopped if a loss had been reported earlier.
-    fn warn_of_late_loss(&mut self, now: Timestamp) {
+    fn note_late_loss(&mut self, now: Timestamp) {
         if let JobSubject::Task(task) = &mut self.subject
             && let Some(record) = &mut task.queue
             && record.possible_loss_at.is_none()
         {
             record.possible_loss_at = Some(now);
             self.update_task(&[], now);
-            self.warn(possible_loss_warning(now), now);
         }
     }
 
@@ -620,7 +624,7 @@ impl Job {
         if let JobEvent::CommitLost(loss) = event
             && loss.is_overtaken_by(self.state.status())
         {
-            self.warn_of_late_loss(now);
+            self.note_late_loss(now);
         }
 
         let claim_liveness = |state: &JobState| {
@@ -708,7 +712,9 @@ impl Job {
                         task.provider = NOBODY;
                     }
                 }
-                JobEffect::Held => task.status = TaskStatus::Pending,
+                JobEffect::Held if self.state.active_claim().is_none() => {
+                    task.status = TaskStatus::Pending
+                }
                 JobEffect::Reassigned { provider, .. } => {
                     task.provider = *provider;
                     self.lane = *provider.as_bytes();
@@ -813,6 +819,9 @@ impl Job {
 
                     record.options.policy = self.state.policy;
                     record.recent_workers.clear();
+                }
+                JobEffect::HoldReleased => {
+                    record.available_at = record.available_at.max(task.updated_at)
                 }
                 JobEffect::Woken | JobEffect::AllowedByRules => {
                     record.available_at = task.updated_at

@@ -16,7 +16,7 @@
 //! A module may use the modules that are listed below it.
 //! * `timeouts`, `incoming_signals`, `worker_calls`, `sockets`, `failover` and `restore` handle one
 //!   kind of event each.
-//! * `divergence` holds a task whose replay does not match.
+//! * `holds` holds and releases tasks.
 //! * `failures` counts failed attempts and schedules the next try.
 //! * `budget` and `questions` ask the client questions and apply the answers.
 //! * `question_turn` runs the turns that only show a question.
@@ -27,10 +27,10 @@ mod budget;
 mod budget_grants;
 mod claims;
 mod deadline;
-mod divergence;
 mod ending;
 mod failover;
 mod failures;
+mod holds;
 mod incoming_signals;
 mod parking;
 mod question_turn;
@@ -43,7 +43,6 @@ mod worker_calls;
 
 pub use self::claims::claim_lost;
 pub(super) use self::claims::dismiss_keeper;
-pub use self::failover::COMMITS_LOST;
 pub use self::timeouts::{DEADLINE_EXCEEDED, INPUT_EXPIRED};
 pub use self::worker_calls::GRACE_MS;
 
@@ -84,8 +83,9 @@ impl JobState {
         let mut effects = Vec::new();
 
         // Skip the timeouts for a signal (a notification from a related task). A timeout could end
-        // the job, and applying a signal must never end a job.
-        if !matches!(event, JobEvent::Signal(_)) {
+        // the job, and applying a signal must never end a job. A backup's timeouts must not end a
+        // job either, because the job may have completed since.
+        if !matches!(event, JobEvent::Signal(_) | JobEvent::Restored { .. }) {
             timeouts::apply_all(self, &mut effects, now, jitter);
         }
 
@@ -104,6 +104,7 @@ impl JobState {
             );
         }
         question_turn::settle(self, &mut effects, now, event);
+        holds::keep_out_of_lanes(self, &mut effects);
         self.has_rule_slot &= matches!(self.phase, JobPhase::Queued | JobPhase::Claimed);
         deadline::update_pause(self, now);
 
@@ -154,7 +155,7 @@ fn route_event(
             let liveness = claims::liveness_for(state, *worker, *lease_ms);
             claims::begin(state, effects, now, *worker, liveness);
         }
-        (&JobEvent::Start(agent), None) => {
+        (&JobEvent::Start(agent), None) if state.current_hold().is_none() => {
             let worker = WorkerIdentity {
                 agent,
                 socket: None,
@@ -224,6 +225,8 @@ fn route_event(
             _,
         ) => failover::accept_testimony(state, agent, attempt, era),
 
+        (JobEvent::ReleaseHold, _) => holds::release(state, effects, now)?,
+
         (JobEvent::End(outcome, by), _) => {
             claims::announce_revocation(state, effects, ClaimEndReason::Cancelled);
             ending::end(state, effects, now, outcome.clone(), *by);
@@ -287,7 +290,7 @@ fn reassign(
     state.policy.has_named_provider = true;
     state.claim = None;
     claims::dismiss_keeper(state, effects, ClaimEndReason::Released);
-    divergence::lift_hold(state);
+    holds::lift_divergence(state);
     parking::leave_wait_lane(state, effects);
     effects.push(JobEffect::Reassigned {
         provider,

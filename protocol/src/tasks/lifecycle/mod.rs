@@ -28,6 +28,8 @@ pub mod event;
 #[cfg(test)]
 mod failover_tests;
 pub mod history;
+#[cfg(test)]
+mod hold_tests;
 pub mod job;
 pub mod machine;
 pub mod periods;

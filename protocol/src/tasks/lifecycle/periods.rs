@@ -3,7 +3,7 @@
 //!
 //! The timeline is the list of events in a task's life. The event `parked` means that the task gave
 //! up its worker in order to wait, and `woken` means that it returned to its queue. `held` means
-//! that a rule (an owner's limit on tasks) delayed the task. A *turn* is a task that answers a chat
+//! that a rule (an owner's limit on tasks) or a hold stopped the task. A *turn* is a task that answers a chat
 //! message, and a *cleanup* is a task that runs after another task has ended.
 
 use serde::Serialize;
@@ -86,6 +86,7 @@ impl TaskPeriod {
             "event" => "for an event",
             "time" => "for its sleep to end",
             "rule" => "for a rule",
+            "hold" => "while it is held",
             "lease" => "was lost",
             "silent" => "went silent",
             "released" => "gave the task back",
@@ -127,7 +128,10 @@ pub fn periods(timeline: &[TimelineEntry]) -> Vec<TaskPeriod> {
         };
 
         let next_period = match event {
-            "created" | "woken" | "reassigned" => {
+            "hold_released" if entry.reason.is_some() => {
+                start_period(PeriodKind::Waiting, entry.reason.clone())
+            }
+            "created" | "woken" | "reassigned" | "hold_released" => {
                 start_period(PeriodKind::Queued, entry.reason.clone())
             }
             "requeued" => start_period(PeriodKind::Queued, Some("retry".into())),

@@ -21,6 +21,7 @@ use crate::base::time::Timestamp;
 use crate::tasks::record::TaskStatus;
 use crate::tasks::record::policy::JobPolicy;
 use crate::tasks::record::queue_record::{Lane, SenderSettings};
+use crate::tasks::record::task_hold::TaskHold;
 use crate::tasks::record::waits::TaskWaits;
 
 /// After a restore from a backup, or a database failover that may have lost commits, attempt
@@ -47,6 +48,9 @@ pub enum JobPhase {
     /// lane).
     #[serde(rename = "limited")]
     BlockedByRule(Lane),
+    /// The task would be `Queued`, but is held until somebody releases it. Such a hold leaves the
+    /// other phases as they are, and only stops their timeouts.
+    Unreleased,
     /// The task has completed. The provider will be paid at the given time, or sooner if the client
     /// accepts the result.
     InReview(Timestamp),
@@ -289,6 +293,7 @@ impl JobState {
             | JobPhase::Queued
             | JobPhase::BehindEarlierTask(_)
             | JobPhase::Parked
+            | JobPhase::Unreleased
             | JobPhase::BlockedByRule(_) => TaskStatus::Pending,
             JobPhase::Claimed => TaskStatus::InProgress,
             JobPhase::InReview(_) | JobPhase::Disputed => TaskStatus::Completed,
@@ -306,6 +311,12 @@ impl JobState {
         }
     }
 
+    #[must_use]
+    pub fn current_hold(&self) -> Option<&TaskHold> {
+        let hold = self.waits.task_hold.as_deref()?;
+        hold.applies_at(self.status()).then_some(hold)
+    }
+
     /// Returns whether the current attempt is the task's first. Its number is not always 1, because
     /// a restore from a backup skips attempt numbers.
     #[must_use]
@@ -319,13 +330,19 @@ impl JobState {
         self.attempt < self.attempt_floor
     }
 
+    /// Returns whether the job's provider has begun it without a socket. Such a provider may not use
+    /// claims, so Muster can neither stop it nor make it start again.
+    pub(super) fn is_run_without_claim(&self) -> bool {
+        self.policy.has_named_provider && self.claim.is_some_and(|claim| claim.socket.is_none())
+    }
+
     pub(super) const fn is_claimable(&self) -> bool {
         matches!(self.phase, JobPhase::Queued | JobPhase::BlockedByRule(_))
     }
 
     /// Returns whether the job still has to be checked for commits that a database failover has
     /// lost. The job's era is *settled* once the claim from before the failover has been verified
-    /// or replaced, or the task has received a warning.
+    /// or replaced, or the task has been held.
     pub(super) fn has_unsettled_era(&self) -> bool {
         self.era.is_some_and(|entry| !entry.is_settled)
     }
@@ -439,9 +456,12 @@ impl JobState {
     /// Returns when the next timeout is due.
     #[must_use]
     pub fn due_at(&self) -> Option<Timestamp> {
+        let cancelled_at = self.cancellation.as_ref().map(|(at, _)| *at);
         let phase_due_at = match self.phase {
             JobPhase::InReview(until) => return Some(until),
             JobPhase::Disputed | JobPhase::Ended(_) => return None,
+            _ if self.waits.needs_release() => return cancelled_at,
+            JobPhase::Unreleased => None,
             JobPhase::Delayed(until) => Some(until),
             JobPhase::Queued | JobPhase::BlockedByRule(_) | JobPhase::Claimed => {
                 self.lease_expires_at()
@@ -450,7 +470,6 @@ impl JobState {
         };
 
         let budget_due_at = self.waits.budget.due_at();
-        let cancelled_at = self.cancellation.as_ref().map(|(at, _)| *at);
         [
             phase_due_at,
             self.deadline_at(),

@@ -25,15 +25,15 @@ impl DoubtfulFailover {
         if !self.may_hide_loss(task.created_at) {
             return false;
         }
-        let warned_at = task.queue.as_ref().and_then(|queue| queue.possible_loss_at);
-        if warned_at.is_some_and(|at| at >= self.noticed_at()) {
+        let doubted_at = task.queue.as_ref().and_then(|queue| queue.possible_loss_at);
+        if doubted_at.is_some_and(|at| at >= self.noticed_at()) {
             return true;
         }
 
         if task.status.is_final() {
             // An ending is committed after the last chunk, so a surviving ending proves the stream.
             let has_ended_before = task.ended_at.is_some_and(|at| at < self.noticed_at());
-            // A queued task completes without a warning only if its claim was verified or replaced.
+            // A queued task completes without that mark only if its claim was verified or replaced.
             let was_verified = task.queue.is_some() && task.status == TaskStatus::Completed;
             return !has_ended_before && !was_verified;
         }

@@ -7,6 +7,7 @@ use proptest::prelude::*;
 use super::event::{
     JobEffect, JobEvent, ProgressReport, WaitRequest, WorkerAction, WorkerIdentity, WorkerSocket,
 };
+use super::processes::ProcessKey;
 use super::state::{JobPhase, JobState, ServingPeriod};
 use super::suspects::WorkerLoad;
 use crate::base::ids::AgentId;
@@ -64,8 +65,9 @@ fn waiting_event() -> impl Strategy<Value = JobEvent> {
         any::<bool>(),
         of(("[a-f]", any::<bool>())),
         of(0..20_000_i64),
+        any::<bool>(),
     )
-        .prop_map(|(releases, question, sleep_ms)| {
+        .prop_map(|(releases, question, sleep_ms, is_kept)| {
             let act = if releases {
                 WorkerAction::Release {
                     delay_ms: None,
@@ -84,6 +86,7 @@ fn waiting_event() -> impl Strategy<Value = JobEvent> {
                 questions,
                 expires_ms: 60_000,
                 sleep_ms: sleep_ms.filter(|_| releases),
+                is_kept,
                 ..WaitRequest::new(act)
             }
         });
@@ -105,6 +108,22 @@ fn waiting_event() -> impl Strategy<Value = JobEvent> {
             WorkerAction::Wait(Box::new(wait))
         )),
         answer.prop_map(|request| JobEvent::Answers(Box::new(request), Respondent::Client)),
+    ]
+}
+
+/// Diverges, restores and releases among the other events.
+fn holding_event() -> impl Strategy<Value = JobEvent> {
+    let diverge = WorkerAction::Diverge {
+        error: Json::empty_object(),
+        divergence: None,
+        is_from_seller: false,
+    };
+    prop_oneof![
+        20 => waiting_event(),
+        5 => worker().prop_map(|worker| JobEvent::Claim(worker, None)),
+        10 => (worker(), of(1..5_u32)).prop_map(move |(worker, attempt)| JobEvent::WorkerCall(worker, attempt, diverge.clone())),
+        1 => (1..9_i64).prop_map(|ms| JobEvent::Restored { at: at(ms), is_unaccepted_handoff: false }),
+        2 => Just(JobEvent::ReleaseHold),
     ]
 }
 
@@ -195,6 +214,36 @@ proptest! {
     }
 
     #[test]
+    fn a_held_task_uses_no_try_and_only_a_release_starts_it(mut work in work(), steps in vec((0..4_000_i64, holding_event(), 0..4_u64), 0..120)) {
+        work.completed_steps = Some(1);
+        let (mut now, mut all) = (0, Vec::new());
+        for (ms, event, process) in steps {
+            now += ms;
+            let before = work.clone();
+            all.extend(work.apply_event(&JobEvent::Tick, at(now), 0).0);
+            let tries_used = work.tries_used();
+            let (effects, answer) = work.apply_event(&event, at(now), 0);
+            if answer.is_ok() && matches!(event, JobEvent::Claim(..)) {
+                work.processes.current = Some(ProcessKey(process));
+            }
+            if effects.contains(&JobEffect::Held) {
+                prop_assert!(work.status() == TaskStatus::Pending && work.tries_used() <= tries_used);
+            }
+            if before.waits.needs_release() && !matches!(event, JobEvent::ReleaseHold | JobEvent::End(..)) {
+                prop_assert_eq!((work.status(), work.attempt), (before.status(), before.attempt), "{:?}", event);
+                prop_assert!(!work.is_claimable() && work.due_at().is_none() && work.processes.keeper.is_none());
+            }
+            prop_assert!(work.phase != JobPhase::Unreleased || work.waits.needs_release());
+            all.extend(effects);
+        }
+        all.extend(work.apply_event(&JobEvent::ReleaseHold, at(now), 0).0);
+        for ms in [60_000, 400_000] {
+            all.extend(work.apply_event(&JobEvent::Tick, at(now + ms), 0).0);
+        }
+        prop_assert_eq!(all.iter().filter(|effect| matches!(effect, JobEffect::Ended(..))).count(), 1);
+    }
+
+    #[test]
     fn it_does_not_matter_when_the_sweeper_comes(mut work in work(), steps in vec((0..20_000_i64, event()), 0..40)) {
         let (mut swept, mut now) = (work.clone(), 0);
         for (ms, event) in steps {
@@ -273,7 +322,12 @@ fn a_repeated_restore_event_keeps_the_new_claim_and_another_restore_does_not() {
         is_unaccepted_handoff: false,
     };
     let mut work = claimed_by(ON_SOCKET);
-    for event in [restored(5), JobEvent::Claim(ON_SOCKET, None), restored(5)] {
+    for event in [
+        restored(5),
+        JobEvent::ReleaseHold,
+        JobEvent::Claim(ON_SOCKET, None),
+        restored(5),
+    ] {
         work.apply_event(&event, at(10), 0).1.unwrap();
     }
 
@@ -292,7 +346,7 @@ fn a_repeated_restore_event_keeps_the_new_claim_and_another_restore_does_not() {
         .1
         .is_err()
     );
-    assert_eq!(work.phase, JobPhase::Queued);
+    assert_eq!(work.phase, JobPhase::Unreleased);
 }
 
 #[test]

@@ -2,53 +2,66 @@
 
 use serde::Serialize;
 
+use super::Task;
 use super::side::Side;
 use super::task_hold::{HoldCause, TaskHold};
-use super::{Task, TaskStatus};
 use crate::base::time::Timestamp;
 
-/// Why an open task does not run. Another owner and an end user get only `since`.
+/// Why an open task does not run. An end user gets only `since`, and so does anybody but the worker's owner if the
+/// worker's code is the cause.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, utoipa::ToSchema)]
 #[schema(as = TaskHold)]
-pub struct HoldView<'a> {
+pub struct HoldView {
     pub since: Timestamp,
-    /// `replay_diverged` if the handler's code has changed or is not deterministic.
+    /// `replay_diverged` if the handler's code has changed or is not deterministic. With `store_restored`, `commits_lost`
+    /// or `possible_loss`, the task waits until somebody releases it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub reason: Option<&'static str>,
     /// The step at which the replay stopped.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub step: Option<&'a str>,
-    /// What did not match, and what to do about it.
+    pub step: Option<String>,
+    /// What has happened, and what to do about it.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub message: Option<&'a str>,
+    pub message: Option<String>,
+}
+
+fn message_for(cause: &HoldCause) -> String {
+    let event = match cause {
+        HoldCause::ReplayDiverged(divergence) => return divergence.message.clone(),
+        HoldCause::StoreRestored => {
+            "The store was restored from a backup, and this work may have been done after that backup."
+        }
+        HoldCause::CommitsLost => {
+            "A database failover lost some of the task's progress, or an answer or event for it."
+        }
+        HoldCause::PossibleLoss => "A database failover may have lost some of the task's progress.",
+    };
+    format!("{event} Check its effects, and then release or cancel the task.")
+}
+
+impl TaskHold {
+    /// Returns the hold for a reader. `may_read` says whether the reader may see a worker's text.
+    #[must_use]
+    pub fn view(&self, may_read: impl Fn(Side) -> bool) -> HoldView {
+        let is_visible = |cause: &&HoldCause| {
+            cause
+                .divergence()
+                .is_none_or(|divergence| may_read(divergence.worker))
+        };
+        let cause = self.cause.as_ref().filter(is_visible);
+
+        HoldView {
+            since: self.since,
+            reason: cause.map(HoldCause::reason),
+            step: cause.and_then(|cause| cause.divergence()?.step.clone()),
+            message: cause.map(message_for),
+        }
+    }
 }
 
 impl Task {
-    /// Returns the task's hold, unless a worker is trying to continue the task.
     #[must_use]
-    pub fn current_hold(&self) -> Option<&TaskHold> {
-        let hold = self.queue.as_ref()?.waits.task_hold.as_deref()?;
-        (self.status == TaskStatus::Pending).then_some(hold)
-    }
-
-    /// Returns the hold for a reader. `may_read` says whether the reader may see a worker's text.
-    #[must_use]
-    pub fn hold_view(&self, may_read: impl Fn(Side) -> bool) -> Option<HoldView<'_>> {
-        let hold = self.current_hold()?;
-        let mut view = HoldView {
-            since: hold.since,
-            reason: None,
-            step: None,
-            message: None,
-        };
-
-        if let Some(HoldCause::ReplayDiverged(divergence)) = &hold.cause
-            && may_read(divergence.worker)
-        {
-            view.reason = Some("replay_diverged");
-            view.step = divergence.step.as_deref();
-            view.message = Some(&divergence.message);
-        }
-        Some(view)
+    pub fn hold_view(&self, may_read: impl Fn(Side) -> bool) -> Option<HoldView> {
+        Some(self.current_hold()?.view(may_read))
     }
 }

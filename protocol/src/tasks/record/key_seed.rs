@@ -18,6 +18,16 @@ impl Task {
         stored.unwrap_or(self.id)
     }
 
+    /// Gives a new task the seed with which it continues `previous`. If it repeats finished steps, the
+    /// seed also depends on the task's own, and so differs from that of any other such task.
+    pub fn continue_key_seed(&mut self, previous: &Self, repeats_steps: bool) {
+        let mut seed = previous.key_seed();
+        if repeats_steps {
+            seed = derive_key_seed(seed, self.key_seed().as_bytes());
+        }
+        self.set_key_seed(seed);
+    }
+
     /// Call this for a task that would be created again, with another id, if the store lost it.
     pub fn set_key_seed(&mut self, seed: TaskId) {
         if let Some(record) = &mut self.queue {

@@ -3,8 +3,8 @@
 //!
 //! # Layout
 //! * [`Task`] is the record, [`TaskRequest`] creates a task, and [`TaskView`] is what clients see.
-//! * [`queue_record`], [`policy`], [`links`], [`waits`] and [`prerequisite`] define the data that only a
-//!   queued task has.
+//! * [`queue_record`], [`policy`], [`links`], [`waits`], [`prerequisite`] and [`task_hold`] define the
+//!   data that only a queued task has.
 //! * [`tags`], [`dispute`], [`questions`], [`budget`], [`amounts`], [`payment`], [`post_chain`], [`sender`],
 //!   [`progress`] and [`warnings`] define the other values in the record.
 //! * [`Side`] names one owner's part in a task, and [`private_error`] keeps a seller's whole error.
@@ -33,7 +33,6 @@ mod purchases;
 pub mod questions;
 pub mod queue_record;
 mod request;
-pub mod restore_warnings;
 mod retry;
 pub mod sender;
 mod side;

@@ -99,7 +99,6 @@ impl QueueRecord {
         let old_record = old.queue.as_deref();
         self.retry_of = Some(old.id);
         self.first_task = old.first_task().or(Some(old.id));
-        self.key_seed = (!has_retry_point).then(|| old.key_seed());
         self.inherit_paid_limit(old);
         // A step can register a cleanup, which is a task that runs after the step's own task has
         // ended. So the retry inherits cleanups only if it inherits steps.

@@ -124,7 +124,7 @@ pub struct TaskView<'a> {
     pub held_by: Option<&'a str>,
     /// Present while the task is held, because running it could repeat, skip or mismatch an effect.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub hold: Option<HoldView<'a>>,
+    pub hold: Option<HoldView>,
     /// The cleanup of an earlier task that must end before this retry starts.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub waiting_for_cleanup: Option<&'a AwaitedCleanup>,
@@ -166,8 +166,8 @@ pub struct TaskView<'a> {
     /// The name of the step that caused the task to fail.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub failed_step: Option<String>,
-    /// The time of a database failover that may have lost some of the task's output. Present only if the task continued
-    /// although nobody could confirm that its output is complete.
+    /// The time of a database failover that may have lost some of the task's output. Present only if the task kept
+    /// its output although nobody could confirm that the output is complete.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub possible_loss_at: Option<Timestamp>,
     /// The task's warnings, oldest first. If no connected worker may claim the task, `GET /tasks/{id}` adds a warning

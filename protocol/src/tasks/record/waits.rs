@@ -145,15 +145,15 @@ pub struct TaskWaits {
     #[serde(skip_serializing_if = "is_default")]
     #[serde(rename = "first")]
     pub(crate) wait_for_any: Option<WaitForAny>,
-    /// Whether no worker may run the task now, because it is parked, or waits for an earlier task
-    /// or for a rule.
+    /// Whether no worker may run the task now, because it is parked, or waits for an earlier task,
+    /// a rule or a release.
     #[serde(rename = "is_withheld")]
     pub is_blocked: bool,
     /// The earlier work that must be over before the task first starts.
     #[serde(skip_serializing_if = "is_default")]
     #[serde(rename = "hold")]
     pub prerequisite: Option<Box<Prerequisite>>,
-    /// Set from when the task is held until a worker has continued it.
+    /// Set from when the task is held until a worker has continued it, or somebody has released it.
     #[serde(skip_serializing_if = "is_default")]
     pub task_hold: Option<Box<TaskHold>>,
     /// The name of the rule (an owner's limit, such as on concurrency) that has delayed the task.
@@ -274,6 +274,14 @@ impl TaskWaits {
         self.expires_at().is_some()
     }
 
+    /// Returns whether the task is held until somebody releases it.
+    #[must_use]
+    pub fn needs_release(&self) -> bool {
+        self.task_hold
+            .as_ref()
+            .is_some_and(|hold| hold.needs_release())
+    }
+
     /// Returns the name of the rule that is keeping the task from starting.
     #[must_use]
     pub fn blocking_rule(&self) -> Option<&str> {
@@ -308,7 +316,7 @@ impl TaskWaits {
             .iter()
             .map(|reason| reason.as_str().into())
             .collect();
-        if !reasons.is_empty() || !self.is_blocked {
+        if !reasons.is_empty() || !self.is_blocked || self.needs_release() {
             return reasons;
         }
 

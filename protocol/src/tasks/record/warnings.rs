@@ -15,11 +15,11 @@ pub use self::codes::known_codes;
 use self::codes::{SERIOUS_CODES, text_for_worker};
 use super::side::Side;
 use crate::base::error_code::{ErrorCode, Refusal};
-use crate::base::json::{Json, LossyString};
+use crate::base::json::LossyString;
 use crate::base::text::truncate_middle;
 use crate::base::time::Timestamp;
 
-/// The error type of a task that a warning has stopped.
+/// The error type of a task that a library has stopped before it could repeat an effect.
 pub const STRICT_STOP: &str = "strict_stop";
 /// The code of the warning about a task that lacks the progress of an earlier handler. It stops the
 /// task even if the worker is not strict.
@@ -193,16 +193,6 @@ impl TaskWarning {
         known_code.unwrap_or(OTHER_CODE)
     }
 
-    /// Returns the error of a task that this warning stops.
-    #[must_use]
-    pub fn strict_stop_error(&self) -> Json {
-        Json::from_value(&serde_json::json!({
-            "type": STRICT_STOP,
-            "message": format!("{} {}", self.message, self.remedy),
-            "details": { "warning": self.code },
-        }))
-    }
-
     /// Returns the warning for a reader. `may_read` says whether the reader may see an author's text.
     #[must_use]
     pub fn view(&self, may_read: impl Fn(Side) -> bool) -> WarningView {
@@ -219,24 +209,6 @@ impl TaskWarning {
             at: self.at,
         }
     }
-}
-
-/// Returns whether this is the error of a task that no worker was allowed to begin.
-#[must_use]
-pub fn is_stop_before_claim(error: &Json) -> bool {
-    #[derive(Deserialize)]
-    struct StopError {
-        r#type: String,
-        details: StopDetails,
-    }
-    #[derive(Deserialize)]
-    struct StopDetails {
-        warning: String,
-    }
-
-    error.parse::<StopError>().is_ok_and(|error| {
-        error.r#type == STRICT_STOP && error.details.warning == HANDLER_RESTARTED
-    })
 }
 
 /// Something about a task that may need attention.

@@ -164,7 +164,10 @@ fn action_for_retry_point(
         return Some(RecordAction::Reopened);
     }
 
-    let is_later = record.cleanup || first.order.is_some_and(|order| record.began >= order);
+    // A step that followed a failure runs again too, unless the task had got past it by `first`.
+    let has_ended_before = record.order.is_some_and(|order| first.began >= order);
+    let is_later = record.cleanup && !has_ended_before
+        || first.order.is_some_and(|order| record.began >= order);
     (record.number == first.number || is_later).then(|| action_for_repeating(record))
 }
 

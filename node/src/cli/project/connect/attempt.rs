@@ -33,6 +33,7 @@ use muster_protocol::protocol_endpoints::object::Object;
 use muster_protocol::protocol_endpoints::relay::response::ResponseReader;
 use muster_protocol::protocol_endpoints::relay::running_tools::RunningTools;
 use muster_protocol::protocol_endpoints::relay::warnings::RelayWarning;
+use muster_protocol::protocol_endpoints::relay::written_parts::WrittenParts;
 use muster_protocol::protocol_endpoints::relay::{
     RelayFailure, RelayOutcome, RelayRequest, RelayedTask, merge_into_chunks,
 };
@@ -490,7 +491,9 @@ impl RelayAttempt {
             Ok(read_response(response, ResponseReader::new(decoder), idle_timeout, sender).await)
         };
         let mut running_tools = RunningTools::approved_in(&claimed.turn.parts);
-        let writing = self.write_parts(receiver, &mut running_tools);
+        let may_replace_text = self.relay.protocol == UpstreamProtocol::A2a;
+        let written = may_replace_text.then(|| WrittenParts::after(&claimed.turn.parts));
+        let writing = self.write_parts(receiver, &mut running_tools, written);
         let (outcome, has_usage) = tokio::try_join!(reading, writing)?;
 
         if is_model_server && !has_usage {
@@ -539,6 +542,7 @@ impl RelayAttempt {
         &mut self,
         mut receiver: mpsc::Receiver<Vec<StreamPart>>,
         running_tools: &mut RunningTools,
+        mut written: Option<WrittenParts>,
     ) -> Result<bool, RelayFailure> {
         let mut has_usage = false;
         let mut frames = Vec::new();
@@ -571,16 +575,12 @@ impl RelayAttempt {
                     .map_err(failure_from_node_error)?;
             }
 
-            let warnings: Vec<_> = frames
-                .iter()
-                .flatten()
-                .filter_map(RelayWarning::for_part)
-                .collect();
-            for warning in warnings {
-                self.warn(warning).await?;
-            }
-
-            for chunk in merge_into_chunks(frames.drain(..).flatten()) {
+            let parts = frames.drain(..).flatten();
+            let chunks = match &mut written {
+                Some(written) => written.add(parts.collect()),
+                None => merge_into_chunks(parts),
+            };
+            for chunk in chunks {
                 self.send_action(
                     "stream_chunk",
                     chunk.with("idempotency_key", &self.claim.next_key()),

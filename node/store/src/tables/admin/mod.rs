@@ -33,7 +33,7 @@ use muster_protocol::base::ids::{AgentId, TaskId, UserId};
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::hosted::names::InstanceKey;
 use muster_protocol::money::negotiation::agreement::Agreement;
-use muster_protocol::reports::backlog::{BacklogCounts, QueueLoad};
+use muster_protocol::reports::backlog::{BacklogCounts, HeldGroup, QueueLoad};
 
 use super::tasks::lists::TaskListBuilder;
 use crate::SqlStore;
@@ -180,6 +180,11 @@ impl AdminStore for SqlStore {
             |sql| deals::agreement_tasks(sql, &agreement).await
         ))
         .await
+    }
+
+    async fn held_groups(&self, limit: usize) -> StoreResult<Vec<HeldGroup>> {
+        self.read(transaction!(|sql| work::held_groups(sql, limit).await))
+            .await
     }
 
     async fn troubled_queues(

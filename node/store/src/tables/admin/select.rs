@@ -218,7 +218,7 @@ impl AdminSelect {
         order: SortColumn,
         request: &PageRequest,
         columns: &str,
-        read: fn(&mut Row<'_>) -> Result<StoredRow, SqlFailure>,
+        read: impl Fn(&mut Row<'_>) -> Result<StoredRow, SqlFailure> + Send + Sync,
     ) -> AdminPageResult {
         let (key, upper_bound) = match order {
             SortColumn::Id(key) => (key, self.bind("?", id_upper_bound(request))),

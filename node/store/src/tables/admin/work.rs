@@ -7,7 +7,7 @@
 //! * `parked` while the task waits for something such as a child or an answer.
 //! * `held` while the task waits for an earlier task to end.
 //! * `limited` while a rule (a limit that its owner has set) keeps the task from starting. The
-//!   console calls this status "held".
+//!   status "held" selects these tasks, and also the tasks that have a hold.
 //!
 //! A task's `provider` is the agent that does the work, or [`NOBODY`] if there is none yet.
 
@@ -22,11 +22,11 @@ use muster_protocol::base::ids::{AgentId, UserId};
 use muster_protocol::base::json_display::one_line_preview;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::messages::message::MessageStatus;
-use muster_protocol::reports::backlog::{BacklogCounts, BacklogQueue, QueueLoad};
+use muster_protocol::reports::backlog::{BacklogCounts, BacklogQueue, HeldGroup, QueueLoad};
 use muster_protocol::tasks::peer_messages::SendingPeer;
 use muster_protocol::tasks::record::payment::EscrowState;
 use muster_protocol::tasks::record::queue_record::QueueRecord;
-use muster_protocol::tasks::record::{NOBODY, TaskStatus};
+use muster_protocol::tasks::record::{NOBODY, TaskReader, TaskStatus};
 
 use super::select::{AdminSelect, SortColumn, is_owned_by, names_agent_with_short_history};
 use super::{AdminPageResult, task_history};
@@ -39,7 +39,8 @@ use crate::tables::webhooks::MAY_SEND;
 use crate::tables::webhooks::removal::IS_PRESENT;
 
 const IS_OPEN: &str = "t.status IN ('pending', 'in_progress')";
-const IS_QUEUED: &str = "w.phase = 'queued'";
+const IS_QUEUED: &str = "w.phase = 'queued' AND w.hold_reason IS NULL";
+const HAS_HOLD: &str = "w.hold_reason IS NOT NULL";
 const IS_LIMITED_BY_RULE: &str = "w.phase = 'limited'";
 const IS_RUNNING: &str = "w.phase = 'claimed'";
 const IS_PARKED: &str = "w.phase = 'parked'";
@@ -48,7 +49,7 @@ const IS_PARKED: &str = "w.phase = 'parked'";
 /// waiting.
 const IS_STUCK: &str = "EXISTS (SELECT 1 FROM stalls s WHERE s.task = t.id AND s.provider = t.provider)
     OR t.status = 'pending' AND t.updated_at < ? AND NOT EXISTS (
-        SELECT 1 FROM work w WHERE w.id = t.id AND (w.phase IN ('parked', 'held', 'limited') OR w.available_at >= ?))";
+        SELECT 1 FROM work w WHERE w.id = t.id AND (w.phase IN ('parked', 'held', 'limited', 'unreleased') OR w.available_at >= ?))";
 /// The first characters of a task's input. SQLite reads the entire value to take a substring, so a
 /// very large input is skipped.
 const INPUT_PREFIX: &str =
@@ -108,7 +109,7 @@ pub async fn tasks(sql: &Sql<'_>, query: &AdminQuery, tasks: TaskListBuilder) ->
     let mut select = matching_open_tasks(filter);
     match status {
         Some("open") => {}
-        Some("held") => select.and(IS_LIMITED_BY_RULE),
+        Some("held") => select.and(&format!("{IS_LIMITED_BY_RULE} OR {HAS_HOLD}")),
         Some("waiting") => select.and(IS_QUEUED),
         Some("parked") => select.and(IS_PARKED),
         Some("stuck") => select.and_if_some(IS_STUCK, Some(query.stuck_before)),
@@ -174,6 +175,7 @@ async fn task_rows(
     query: &AdminQuery,
     request: &PageRequest,
 ) -> AdminPageResult {
+    let reader = TaskReader::administrator(query.filter.user);
     let stuck = select.bind(IS_STUCK, query.stuck_before);
     let columns = format!(
         "t.queue, CASE WHEN t.capability = '{ON_DIRECT_FROM_PEERS}' THEN t.metadata END, t.id, t.status, t.capability, t.client, t.provider,
@@ -181,17 +183,13 @@ async fn task_rows(
         t.external_client, t.ended_at - t.created_at, t.created_at, t.updated_at, t.tags, t.price, t.escrow, t.parent"
     );
     select
-        .page(
-            sql,
-            SortColumn::Id("t.id"),
-            request,
-            &columns,
-            read_task_row,
-        )
+        .page(sql, SortColumn::Id("t.id"), request, &columns, |row| {
+            read_task_row(row, reader)
+        })
         .await
 }
 
-fn read_task_row(row: &mut Row<'_>) -> Result<StoredRow, SqlFailure> {
+fn read_task_row(row: &mut Row<'_>, reader: TaskReader) -> Result<StoredRow, SqlFailure> {
     let record = serde_json::from_slice::<QueueRecord>(row.cell()?.bytes()).ok();
     let peer = serde_json::from_slice::<SendingPeer>(row.cell()?.bytes()).ok();
 
@@ -204,9 +202,15 @@ fn read_task_row(row: &mut Row<'_>) -> Result<StoredRow, SqlFailure> {
     };
 
     let id = row.take()?;
+    let status = row.parse_name(TaskStatus::parse)?;
+    let hold = record
+        .as_ref()
+        .and_then(|record| record.waits.task_hold.as_ref());
+    let hold = hold.filter(|hold| hold.applies_at(status));
     Ok(StoredRow::Task(Box::new(TaskRow {
         id,
-        status: row.parse_name(TaskStatus::parse)?,
+        status,
+        hold: hold.map(|hold| hold.view(|worker| reader.is_on(worker))),
         capability: row.take()?,
         client: row.take::<AgentId>()?.into(),
         provider: Some(row.take::<AgentId>()?)
@@ -259,7 +263,7 @@ pub async fn queues(sql: &Sql<'_>, query: &AdminQuery) -> AdminPageResult {
     let list = format!(
         "SELECT count(*) OVER (), min(t.capability), count(*) FILTER (WHERE {IS_QUEUED}), count(*) FILTER (WHERE w.phase = 'delayed'),
             count(*) FILTER (WHERE {IS_RUNNING}), min(w.available_at) FILTER (WHERE {IS_QUEUED}), w.version,
-            count(*) FILTER (WHERE {IS_LIMITED_BY_RULE})
+            count(*) FILTER (WHERE {IS_LIMITED_BY_RULE} OR {HAS_HOLD})
         FROM {} GROUP BY lower(t.capability), w.version ORDER BY lower(t.capability), coalesce(w.version, -1) LIMIT {limit} OFFSET {offset}",
         select.from_clause
     );
@@ -323,6 +327,31 @@ pub async fn troubled_queues(
         })
     };
     sql.many(&list, &tasks.values, read).await
+}
+
+/// Returns the groups of held tasks. Each owner gets an equal share of the `limit` results.
+pub async fn held_groups(sql: &Sql<'_>, limit: usize) -> Result<Vec<HeldGroup>, SqlFailure> {
+    let list = format!(
+        "SELECT owner, capability, version, reason, step FROM (
+            SELECT DISTINCT w.hold_owner AS owner, lower(t.capability) AS capability, w.version,
+                w.hold_reason AS reason, w.hold_step AS step
+            FROM {} AND {HAS_HOLD}
+        ) AS held ORDER BY row_number() OVER (PARTITION BY owner ORDER BY reason, capability, step), owner LIMIT ?1",
+        open_tasks(&ListFilter::all(None)).from_clause
+    );
+
+    let read = |row: &mut Row<'_>| {
+        Ok(HeldGroup {
+            queue: BacklogQueue {
+                owner: row.take()?,
+                capability: row.take()?,
+                version: row.take()?,
+            },
+            reason: row.take()?,
+            step: row.take()?,
+        })
+    };
+    sql.many(&list, &values![saturating_i64(limit)], read).await
 }
 
 /// Returns the capabilities that have queued or running tasks, with their load. They are followed

@@ -16,6 +16,7 @@ use muster_protocol::base::ids::{AgentId, MessageId, TaskId, UserId};
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::messages::handling::{self, MessageOrigin};
 use muster_protocol::messages::message::AgentMessage;
+use muster_protocol::tasks::record::task_hold::HoldCause;
 use muster_protocol::tasks::triggered::mark_restarted;
 
 use super::{COLUMNS, read_mail};
@@ -89,7 +90,7 @@ pub async fn create_handler_tasks(
     create_tasks(sql, messages, requests, recipients, None, now).await
 }
 
-/// Works like [`create_handler_tasks`], and warns the task of each message that is older than
+/// Works like [`create_handler_tasks`], and holds the task of each message that is older than
 /// `last_recovery`, the end of the last restore.
 async fn create_tasks(
     sql: &Sql<'_>,
@@ -120,7 +121,7 @@ async fn create_tasks(
                 mark_restarted(&mut task, earlier);
             }
             if last_recovery.is_some_and(|recovered_at| message.inserted_at < recovered_at) {
-                task.warn_of_restored_message();
+                task.hold_from_start(HoldCause::StoreRestored);
             }
 
             rows.push(Vec::from(values![

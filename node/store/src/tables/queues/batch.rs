@@ -176,7 +176,8 @@ pub async fn apply(
         .iter()
         .filter_map(|job| Some((job.lane, job.position()?)));
     let unlimited = jobs.iter().filter(|job| !job.is_blocked_by_rule());
-    let newly_queued = unlimited.filter_map(|job| Some((job.lane, *queue.positions.get(&job.id)?)));
+    let newly_queued =
+        unlimited.filter_map(|job| Some((job.entry_lane(), *queue.positions.get(&job.id)?)));
 
     for (lane, position) in new_messages.chain(newly_queued) {
         let lowest = result

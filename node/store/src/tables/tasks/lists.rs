@@ -322,7 +322,7 @@ pub fn apply_filter(mut tasks: TaskListBuilder, filter: &TaskFilter) -> ListBuil
         let agent = list.bind(agent);
         let phase = "coalesce((SELECT phase FROM work WHERE work.id = tasks.id), '')";
         list.and(&format!(
-            "client = {agent} OR {phase} NOT IN ('held', 'parked', 'limited')"
+            "client = {agent} OR {phase} NOT IN ('held', 'parked', 'limited', 'unreleased')"
         ));
     }
 

@@ -1,5 +1,5 @@
 //! Builds the SQL conditions that select tasks by tag, error and age. All task lists use them, and
-//! so do bulk actions, which retry, cancel or answer all selected tasks.
+//! so do bulk actions, which retry, cancel, release or answer all selected tasks.
 //!
 //! A task's *record* is the JSON document in its column `queue`. Conditions on the record are
 //! returned as a [`RecordFilter`], which is checked in Rust.
@@ -123,6 +123,9 @@ pub fn is_eligible_for(table: &str, action: &BulkOperation) -> String {
         BulkOperation::Cancel | BulkOperation::Answer(_) => {
             format!("{table}.status IN ('pending', 'in_progress')")
         }
+        BulkOperation::Release => {
+            format!("(SELECT hold_reason FROM work WHERE work.id = {table}.id) IS NOT NULL")
+        }
     }
 }
 
@@ -134,6 +137,7 @@ pub fn record_filter(
 ) -> Option<RecordFilter> {
     match action {
         BulkOperation::Retry => Some(NOT_ERASED),
+        BulkOperation::Release => None,
         BulkOperation::Answer(answer) => Some(RecordFilter::OpenQuestion(answer.question.clone())),
         // A cleanup is a task that starts after another task has ended, for example to delete that
         // task's files. Cleanups are cancelled only by a selection that names their capability

@@ -44,14 +44,16 @@ impl Job {
         )
     }
 
-    /// Returns the lane (queue) in which the job is stored. While a rule blocks the job, this is a
-    /// separate wait lane. Otherwise, it is the job's normal lane.
+    /// Returns the lane (queue) in which the job is stored. That is its normal lane, unless the job
+    /// waits for a rule or for a worker whose code matches.
     #[must_use]
     pub const fn entry_lane(&self) -> Lane {
-        if let JobPhase::BlockedByRule(lane) = self.state.phase {
-            lane
-        } else {
-            self.lane
+        match self.state.phase {
+            JobPhase::BlockedByRule(lane) => lane,
+            JobPhase::Queued if self.state.waits.task_hold.is_some() => {
+                position::held_lane(self.lane)
+            }
+            _ => self.lane,
         }
     }
 
@@ -91,13 +93,6 @@ impl Job {
         self.is_waiting_in_lane() && !self.is_direct() && self.position().is_none()
     }
 
-    /// Returns whether the job gets a position at the front of its lane. A held task does not, because
-    /// the workers that do not match it would then have to read all earlier held tasks again.
-    #[must_use]
-    pub const fn belongs_at_front(&self) -> bool {
-        (self.state.attempt > 0 || self.goes_first) && self.state.waits.task_hold.is_none()
-    }
-
     /// Discards the job's stored position, so that it gets a new position at the front of its lane.
     pub(crate) fn move_to_front(&mut self) {
         if let QueuePlacement::Stored(entry) = &mut self.placement
@@ -117,10 +112,10 @@ impl Job {
         let group = queued_task.map_or(self.lane, |(task, record)| {
             position::fairness_group(task, record.options.audience, fair_tag)
         });
-        if self.is_blocked_by_rule() {
-            derive_id(&[&self.entry_lane(), &group])
-        } else {
+        if self.entry_lane() == self.lane {
             group
+        } else {
+            derive_id(&[&self.entry_lane(), &group])
         }
     }
 

@@ -8,6 +8,7 @@ use crate::base::time::{DAY_MS, Timestamp};
 use crate::tasks::lifecycle::event::{JobEffect, WaitRequest};
 use crate::tasks::lifecycle::state::{ClaimLiveness, JobPhase, JobState};
 use crate::tasks::record::policy::DEADLINE_MS_DEFAULT;
+use crate::tasks::record::task_hold::TaskHold;
 
 /// The ancestors are notified only of sleeps that last at least this long. Notifying them is
 /// expensive, because each ancestor must be read and locked.
@@ -83,7 +84,7 @@ fn remaining_ms(state: &JobState, now: Timestamp) -> Option<i64> {
     Some(deadline_at.ms_since(state.deadline_paused_at().unwrap_or(now)))
 }
 
-/// Pauses the deadline while the task waits for its client's answer or for an earlier task, and
+/// Pauses the deadline while the task waits for its client's answer, an earlier task or a release, and
 /// resumes the deadline afterwards. Also updates `is_blocked` and `rule` to match the job's phase. Runs after
 /// every event.
 pub(super) fn update_pause(state: &mut JobState, now: Timestamp) {
@@ -91,19 +92,27 @@ pub(super) fn update_pause(state: &mut JobState, now: Timestamp) {
         state.waits.prerequisite.is_some() && matches!(state.phase, JobPhase::Delayed(_));
     let is_behind_earlier_task =
         awaits_prerequisite || matches!(state.phase, JobPhase::BehindEarlierTask(_));
+    let is_unreleased = state.current_hold().is_some_and(TaskHold::needs_release);
     let waits = &mut state.waits;
     // No worker may run a blocked task. A task is blocked while it is behind an earlier task, or
     // while it waits for an answer, a child or a time (`Parked`). It is also blocked while starting
     // it would exceed a limit that its owner has set (a rule).
     waits.is_blocked = is_behind_earlier_task
-        || matches!(state.phase, JobPhase::Parked | JobPhase::BlockedByRule(_));
+        || matches!(
+            state.phase,
+            JobPhase::Parked | JobPhase::BlockedByRule(_) | JobPhase::Unreleased
+        );
     // `rule` names the owner's limit that has delayed the task. It is kept only while the task
     // waits to be claimed.
     if !matches!(state.phase, JobPhase::Queued | JobPhase::BlockedByRule(_)) {
         waits.rule = None;
     }
 
-    if is_behind_earlier_task || waits.asks_client_side() || !waits.asking_descendants.is_empty() {
+    if is_behind_earlier_task
+        || is_unreleased
+        || waits.asks_client_side()
+        || !waits.asking_descendants.is_empty()
+    {
         waits.paused_at.get_or_insert(now);
     } else if let Some(paused_at) = waits.paused_at.take() {
         waits.paused_ms += now.ms_since(paused_at).max(0);

@@ -131,7 +131,7 @@ fn dead_letter_message(state: &JobState, cause: &str) -> String {
         None => cause.to_owned(),
     };
 
-    if state.waits.task_hold.is_some() {
+    if state.current_hold().is_some() {
         format!("{cause} while the task was held")
     } else if let Some(last_attempt) = state.failed_attempts.last() {
         let FailedAttempt {
@@ -166,7 +166,7 @@ fn clear_waits(waits: &mut TaskWaits, effects: &mut Vec<JobEffect>) {
     }
 
     waits.budget.declined_at = None;
-    waits.task_hold = None;
+    waits.task_hold.take_if(|hold| !hold.needs_release());
     waits.open_questions.clear();
     waits.asking_descendants.clear();
     waits.awaited_children.clear();

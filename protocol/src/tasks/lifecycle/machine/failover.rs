@@ -2,31 +2,24 @@
 //! [`crate::tasks::lifecycle::era`] defines the terms.
 //!
 //! A worker whose commits were lost must not continue, because its output and its step records
-//! would have a hole. The job then *restarts*: a new attempt replays what has survived. If that is
-//! impossible, the job fails. A claim that a witness vouches for continues unchanged.
+//! would have a hole. The job is then held, and *restarts* once it is released: a new attempt replays
+//! what has survived. If that is impossible, the job fails.
+//! A claim that a witness vouches for continues unchanged.
 
-use super::{claims, ending, restore};
+use super::{claims, ending, holds, restore};
 use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::ids::AgentId;
 use crate::base::json::Json;
 use crate::base::time::Timestamp;
-use crate::tasks::lifecycle::era::{
-    DoubtfulFailover, LostCommit, NodeEvidence, TaskLoss, possible_loss_warning,
-};
+use crate::tasks::lifecycle::era::{DoubtfulFailover, LostCommit, NodeEvidence, TaskLoss};
 use crate::tasks::lifecycle::event::{
     ClaimEndReason, JobEffect, JobEvent, ProgressReport, WorkerAction, WorkerIdentity,
 };
 use crate::tasks::lifecycle::state::JobState;
-use crate::tasks::record::warnings::TaskWarning;
+use crate::tasks::record::task_hold::HoldCause;
 use crate::tasks::record::{TaskOutcome, TaskStatus};
 
-/// The error type of a task that cannot continue after a failover, and the code of the warning for
-/// a task that restarts.
-pub const COMMITS_LOST: &str = "commits_lost";
-
-const WORK_LOST: &str = "a database failover lost some of the task's progress";
-const WORK_UNVERIFIED: &str = "a database failover may have lost some of the task's progress";
-const INPUT_LOST: &str = "a database failover lost an answer, an event or a message for the task";
+const WORK_LOST: &str = "a database failover may have lost some of the task's progress";
 
 /// Checks an event from a worker against a failover, before the event is applied.
 ///
@@ -60,10 +53,9 @@ pub(super) fn check_event(
             if loss.commit == LostCommit::Unknown && state.has_unsettled_era() =>
         {
             if failover.evidence == NodeEvidence::LossCertain && state.active_claim().is_some() {
-                restart(state, effects, now, WORK_UNVERIFIED);
-            } else if let Some(entry) = &mut state.era {
-                entry.possible_loss_at = Some(failover.noticed_at());
-                effects.push(JobEffect::Warned(Box::new(possible_loss_warning(now))));
+                restart(state, effects, now, HoldCause::PossibleLoss);
+            } else {
+                hold_without_restart(state, effects, now, failover);
             }
             Ok(())
         }
@@ -71,10 +63,10 @@ pub(super) fn check_event(
         JobEvent::WorkerCall(_, None, _)
             if state.era.is_some_and(|entry| entry.has_restarted)
                 && state.policy.has_named_provider
-                && state.is_unclaimed_since_restore() =>
+                && state.is_unclaimed_since_restore()
+                && !state.waits.needs_release() =>
         {
-            let cause = format!("{WORK_LOST}, and {}", restore::CANNOT_RESTART_PROVIDER);
-            fail(state, effects, now, &cause);
+            fail(state, effects, now);
             Err(refusal_after_loss(state))
         }
         _ => Ok(()),
@@ -105,45 +97,40 @@ fn judge_unverified_claim(
         return Ok(());
     }
 
-    // Without a proof of a loss, a restart is chosen only if it is certain to be harmless.
-    let can_restart = state
-        .claim
-        .is_some_and(|claim| restore::reason_against_rerun(state, claim).is_none());
-    let must_stop = match failover.evidence {
+    match failover.evidence {
         NodeEvidence::Complete => {
             state.settle_era();
-            return Ok(());
+            Ok(())
         }
-        NodeEvidence::Awaited => {
-            return Err(Refusal::with_message(
-                ErrorCode::StoreUnavailable,
-                "the database has failed over, and Muster is checking whether commits were lost. \
-                 Retry in a few seconds",
-            ));
+        NodeEvidence::Awaited => Err(Refusal::with_message(
+            ErrorCode::StoreUnavailable,
+            "the database has failed over, and Muster is checking whether commits were lost. \
+             Retry in a few seconds",
+        )),
+        NodeEvidence::LossPossible if state.is_run_without_claim() => {
+            hold_without_restart(state, effects, now, failover);
+            holds::check_worker_call(state)
         }
-        NodeEvidence::LossPossible => can_restart && found_socket.is_some(),
-        NodeEvidence::LossCertain => true,
-    };
-
-    if must_stop {
-        restart(state, effects, now, WORK_UNVERIFIED);
-        return Err(refusal_after_loss(state));
+        NodeEvidence::LossPossible | NodeEvidence::LossCertain => {
+            restart(state, effects, now, HoldCause::PossibleLoss);
+            Err(refusal_after_loss(state))
+        }
     }
+}
 
-    let warning = possible_loss_warning(now);
-    effects.push(JobEffect::Warned(Box::new(warning.clone())));
-    if state.is_strict {
-        let outcome = TaskOutcome::failed(warning.strict_stop_error());
-        claims::announce_revocation(state, effects, ClaimEndReason::Released);
-        ending::end(state, effects, now, outcome, None);
-        return Err(refusal_after_loss(state));
-    }
-
+/// Holds a job that cannot restart, and that has probably lost nothing. After a release, its provider
+/// simply carries on.
+fn hold_without_restart(
+    state: &mut JobState,
+    effects: &mut Vec<JobEffect>,
+    now: Timestamp,
+    failover: DoubtfulFailover,
+) {
     if let Some(entry) = &mut state.era {
         entry.is_settled = true;
         entry.possible_loss_at = Some(failover.noticed_at());
     }
-    Ok(())
+    holds::hold_until_released(state, effects, now, HoldCause::PossibleLoss);
 }
 
 /// Records that the store has everything that this attempt's worker saw before the era.
@@ -169,11 +156,13 @@ pub(super) fn apply_loss(
         return;
     }
 
+    let is_attempt_disowned = loss.attempt < state.attempt_floor;
     let has_restarted = state
         .era
-        .map_or(loss.attempt < state.attempt_floor, |entry| {
-            entry.has_restarted
-        });
+        .map_or(is_attempt_disowned, |entry| entry.has_restarted);
+    let was_held = state
+        .era
+        .map_or(is_attempt_disowned, |entry| entry.was_held);
     let has_no_worker_pool =
         state.policy.has_named_provider && state.claim.is_none_or(|claim| claim.socket.is_none());
 
@@ -184,44 +173,33 @@ pub(super) fn apply_loss(
         }
         // Only the nodes' evidence can decide on this report, so `check_event` handles it.
         LostCommit::Unknown => {}
-        LostCommit::Input => fail(state, effects, now, INPUT_LOST),
         LostCommit::DirectOutput if has_no_worker_pool && !has_restarted => {
-            let cause = format!("{WORK_LOST}, and {}", restore::CANNOT_RESTART_PROVIDER);
-            fail(state, effects, now, &cause);
+            fail_with_held_cleanups(state, effects, now, HoldCause::CommitsLost);
         }
-        // The claim itself was lost, but the task has run.
-        LostCommit::Work if loss.attempt > state.attempt && state.policy.tries_max == 1 => {
-            let cause = format!("{WORK_LOST}, and {}", restore::HAS_ONE_TRY);
-            fail(state, effects, now, &cause);
+        _ if !was_held => restart(state, effects, now, HoldCause::CommitsLost),
+        // The loss may only have been suspected so far.
+        _ if state.waits.needs_release() => {
+            holds::hold_until_released(state, effects, now, HoldCause::CommitsLost);
         }
-        // Another witness has reported the loss first.
-        LostCommit::Work | LostCommit::DirectOutput if has_restarted => {}
-        LostCommit::Work | LostCommit::DirectOutput => restart(state, effects, now, WORK_LOST),
+        // Another witness has reported the loss first, and the task has been released since.
+        _ => {}
     }
 }
 
-/// Takes the job from its worker without using up a try, or fails the job if it cannot run again.
-fn restart(state: &mut JobState, effects: &mut Vec<JobEffect>, now: Timestamp, cause: &str) {
-    let obstacle = state
-        .claim
-        .and_then(|claim| restore::reason_against_rerun(state, claim));
-    if let Some(obstacle) = obstacle {
-        fail(state, effects, now, &format!("{cause}, and {obstacle}"));
-        return;
+/// Takes the job from its worker without using up a try, and holds it. Fails the job if it cannot run
+/// again.
+fn restart(state: &mut JobState, effects: &mut Vec<JobEffect>, now: Timestamp, cause: HoldCause) {
+    if state.is_run_without_claim() {
+        return fail_with_held_cleanups(state, effects, now, cause);
     }
 
     claims::announce_revocation(state, effects, ClaimEndReason::Released);
-    let warning = TaskWarning::from_server(
-        COMMITS_LOST,
-        format!(
-            "The task was restarted, because {cause}. Steps whose records were lost run again."
-        ),
-        "Check the task's effects for duplicates.",
-        now,
-    );
-    effects.push(JobEffect::Warned(Box::new(warning)));
-    restore::take_from_worker(state, effects, now, cause);
+    restore::take_from_worker(state, effects, now, WORK_LOST);
     disown_lost_attempts(state, now);
+    holds::hold_until_released(state, effects, now, cause);
+    if let Some(entry) = &mut state.era {
+        entry.was_held = true;
+    }
 }
 
 /// Makes sure that no attempt number and no stream position from before the failover is used again.
@@ -233,9 +211,21 @@ fn disown_lost_attempts(state: &mut JobState, now: Timestamp) {
     }
 }
 
-fn fail(state: &mut JobState, effects: &mut Vec<JobEffect>, now: Timestamp, cause: &str) {
-    let message = format!("{cause}. Retry the task to run it again");
-    let error = serde_json::json!({ "type": COMMITS_LOST, "message": message });
+/// The job's lost commits may include its completion, so its undos must not start by themselves.
+fn fail_with_held_cleanups(
+    state: &mut JobState,
+    effects: &mut Vec<JobEffect>,
+    now: Timestamp,
+    cause: HoldCause,
+) {
+    holds::hold_until_released(state, &mut Vec::new(), now, cause);
+    fail(state, effects, now);
+}
+
+fn fail(state: &mut JobState, effects: &mut Vec<JobEffect>, now: Timestamp) {
+    let obstacle = restore::CANNOT_RESTART_PROVIDER;
+    let message = format!("{WORK_LOST}, and {obstacle}. Retry the task to run it again");
+    let error = serde_json::json!({ "type": "commits_lost", "message": message });
     let outcome = TaskOutcome::failed(Json::from_value(&error));
 
     claims::announce_revocation(state, effects, ClaimEndReason::Released);

@@ -33,13 +33,13 @@ pub(super) fn apply(
             state.waits.is_orphaned |= state.cancellation.is_none();
             mark_cancelled(state, now, error);
         }
-        Signal::CancelIfAsking(error) => {
+        Signal::CancelIfAskingOrHeld(error) => {
             let waits_only_for_end_user = !state.waits.open_questions.is_empty()
                 && state
                     .waits
                     .questions()
                     .all(|question| question.is_answerable_by(Respondent::Client));
-            if waits_only_for_end_user {
+            if waits_only_for_end_user || state.current_hold().is_some() {
                 mark_cancelled(state, now, error);
             }
         }

@@ -2,26 +2,25 @@
 //!
 //! A worker may have kept running during the restore. The restored store lacks the output and the
 //! step results that this worker wrote after the backup, so the worker must not continue. Every
-//! claim (a worker's right to run the job) therefore becomes invalid. The job then runs again, or
-//! fails if running it again is impossible.
+//! claim (a worker's right to run the job) therefore becomes invalid. The job is then held, because
+//! it may have gone on or ended after the backup.
 //!
 //! A *job* is a queue entry, usually a task. A *named provider* is the one agent to which a task is
 //! addressed. In a *handoff*, one agent offers a task to another agent, which must accept it. To
 //! *park* a task is to let it wait without a worker.
 
-use super::{claims, ending, parking};
+use super::{claims, ending, holds, parking};
 use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::json::Json;
 use crate::base::time::Timestamp;
 use crate::tasks::lifecycle::event::{ClaimEndReason, JobEffect};
-use crate::tasks::lifecycle::state::{JobClaim, JobState, RESTORE_ATTEMPT_GAP};
-use crate::tasks::record::warnings::TaskWarning;
+use crate::tasks::lifecycle::state::{JobState, RESTORE_ATTEMPT_GAP};
+use crate::tasks::record::task_hold::HoldCause;
 use crate::tasks::record::{TaskOutcome, TaskStatus};
 
 const RESTORED: &str = "the store was restored from a backup";
 pub(super) const CANNOT_RESTART_PROVIDER: &str =
     "Muster has no way to ask the task's provider to restart the task";
-pub(super) const HAS_ONE_TRY: &str = "the task was running and allows only one try";
 
 /// Invalidates the job's claim after a restore. Every node calls this when it starts after the
 /// restore, so a second call with the same `restored_at` does nothing.
@@ -36,7 +35,6 @@ pub(super) fn apply(
         return;
     }
 
-    let active_claim = state.active_claim();
     claims::announce_revocation(state, effects, ClaimEndReason::Released);
     if is_unaccepted_handoff {
         fail(
@@ -47,26 +45,10 @@ pub(super) fn apply(
         );
         return;
     }
-    if let Some(reason) = active_claim.and_then(|claim| reason_against_rerun(state, claim)) {
-        fail(state, effects, now, reason);
-        return;
-    }
 
-    effects.push(JobEffect::Warned(Box::new(restore_warning(now))));
     take_from_worker(state, effects, now, RESTORED);
     skip_attempt_numbers(state, restored_at);
-}
-
-/// Returns the warning for a task that continues after a restore. It does not stop a strict worker,
-/// because the operator has restored the store in order to continue these tasks.
-fn restore_warning(now: Timestamp) -> TaskWarning {
-    TaskWarning::from_server(
-        "store_restored",
-        "The store was restored from a backup in which this task was open. The task repeats any work \
-         that it did after the backup, even if it had ended or was cancelled.",
-        "Check the task's effects for duplicates. Cancel the task if it had already ended.",
-        now,
-    )
+    holds::hold_until_released(state, effects, now, HoldCause::StoreRestored);
 }
 
 /// Ends the job's claim, if there is one, without using up a try.
@@ -100,17 +82,6 @@ pub(super) fn skip_attempt_numbers(state: &mut JobState, restored_at: Timestamp)
     // output. So record that some attempt has written output. The next attempt will then tell
     // readers to discard what they have read.
     state.last_output_attempt = state.last_output_attempt.max(1);
-}
-
-/// Returns why a running job cannot be started again, or `None` if it can.
-pub(super) fn reason_against_rerun(state: &JobState, claim: JobClaim) -> Option<&'static str> {
-    if state.policy.has_named_provider && claim.socket.is_none() {
-        Some(CANNOT_RESTART_PROVIDER)
-    } else if state.policy.tries_max == 1 {
-        Some(HAS_ONE_TRY)
-    } else {
-        None
-    }
 }
 
 /// Called when a provider sends work for a task that it has not claimed. Fails the task if nobody

@@ -31,6 +31,10 @@ pub(super) fn apply_all(
     now: Timestamp,
     jitter: u8,
 ) {
+    if state.waits.needs_release() {
+        return carry_out_cancellation(state, effects, now);
+    }
+
     // If a worker is lost while it waits for answers, the attempt does not count as a failure. So
     // check the lease before expiring the questions. Once the questions have expired, the worker
     // would no longer count as waiting.
@@ -115,22 +119,29 @@ fn fail_if_undo_failed(state: &mut JobState, effects: &mut Vec<JobEffect>, now: 
     ending::end(state, effects, now, TaskOutcome::failed(error), None);
 }
 
+fn carry_out_cancellation(state: &mut JobState, effects: &mut Vec<JobEffect>, now: Timestamp) {
+    let Some((_, error)) = state.cancellation.take() else {
+        return;
+    };
+
+    // The failure of a task that no worker may begin is deferred in the same way.
+    let status = if error_type(&error).as_deref() == Some(HANDLER_RESTARTED) {
+        TaskStatus::Failed
+    } else {
+        TaskStatus::Cancelled
+    };
+    let outcome = TaskOutcome {
+        status,
+        document: error,
+    };
+    claims::announce_revocation(state, effects, ClaimEndReason::Cancelled);
+    ending::end(state, effects, now, outcome, None);
+}
+
 /// Carries out a pending cancellation, or else expires questions and ends a finished sleep.
 fn apply_wait_timeouts(state: &mut JobState, effects: &mut Vec<JobEffect>, now: Timestamp) {
-    if let Some((_, error)) = state.cancellation.take() {
-        // The failure of a task that no worker may begin is deferred in the same way.
-        let status = if error_type(&error).as_deref() == Some(HANDLER_RESTARTED) {
-            TaskStatus::Failed
-        } else {
-            TaskStatus::Cancelled
-        };
-        let outcome = TaskOutcome {
-            status,
-            document: error,
-        };
-        claims::announce_revocation(state, effects, ClaimEndReason::Cancelled);
-        ending::end(state, effects, now, outcome, None);
-        return;
+    if state.cancellation.is_some() {
+        return carry_out_cancellation(state, effects, now);
     }
 
     budget::expire_questions(state, effects, now);

@@ -10,7 +10,7 @@
 //! the stored result of one step. A *cleanup* is a task that runs after this task has ended.
 
 use super::failures::{self, EXCLUSION_MS, TRIES_EXHAUSTED};
-use super::{claims, deadline, divergence, ending, parking, questions, restore, stream_parts};
+use super::{claims, deadline, ending, holds, parking, questions, restore, stream_parts};
 use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::ids::TaskId;
 use crate::base::time::Timestamp;
@@ -48,6 +48,9 @@ impl IncomingCall {
         attempt: Option<u32>,
         action: &WorkerAction,
     ) -> Result<(), Refusal> {
+        if state.waits.needs_release() {
+            holds::check_worker_call(state)?;
+        }
         if let WorkerAction::Wait(request) = action {
             state.waits.check_question_ids(&request.questions)?;
             deadline::check_wait_fits(state, self.now, request)?;
@@ -68,7 +71,7 @@ impl IncomingCall {
                 attempt: state.attempt,
             });
             if !action.reports_divergence() {
-                divergence::lift_hold(state);
+                holds::lift_divergence(state);
             }
         }
         self.perform(state, effects, claim, action);
@@ -110,6 +113,7 @@ impl IncomingCall {
         effects: &mut Vec<JobEffect>,
         action: &WorkerAction,
     ) -> Result<(), Refusal> {
+        holds::check_worker_call(state)?;
         let is_in_initial_delay = matches!(state.phase, JobPhase::Delayed(_)) && state.attempt == 0;
         if matches!(
             state.phase,
@@ -302,9 +306,17 @@ impl IncomingCall {
                     ending::end(state, effects, now, outcome, Some(claim.agent));
                 }
             }
-            WorkerAction::Diverge { error, divergence } => {
-                let divergence = divergence.as_deref();
-                divergence::hold_or_fail(state, effects, now, claim, error, divergence);
+            WorkerAction::Diverge {
+                error,
+                divergence,
+                is_from_seller,
+            } => {
+                let mismatch = holds::Mismatch {
+                    error,
+                    divergence: divergence.as_deref(),
+                    is_from_seller: *is_from_seller,
+                };
+                holds::hold_or_fail(state, effects, now, claim, &mismatch);
             }
             WorkerAction::GiveUp(error) => {
                 failures::record_reported_error(state, now, claim, error);

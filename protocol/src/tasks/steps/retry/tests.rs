@@ -105,6 +105,16 @@ fn after_a_cleanup_the_caller_has_to_choose() {
 }
 
 #[test]
+fn a_retry_from_a_later_step_keeps_a_step_that_followed_an_earlier_failure() {
+    let lines = [
+        "pay step completed 0 2",
+        "unlock! step completed 0 1",
+        "ship step failed 2 3",
+    ];
+    assert_eq!(after_failure(&lines, Some("ship")), Some([vec![], vec![3]]));
+}
+
+#[test]
 fn a_step_that_ran_beside_the_chosen_one_is_kept() {
     let parallel = [
         "a step completed 0 1",

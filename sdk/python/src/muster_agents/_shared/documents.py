@@ -124,6 +124,7 @@ class TaskRow(TaskSummary):
 
     waiting: bool
     waiting_for: list[str]
+    hold: NotRequired[TaskHold | None]
 
 
 class ParkedTask(TypedDict):

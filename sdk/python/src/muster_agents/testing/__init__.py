@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Any, Generic, NamedTuple, cast, overload
 
 from .._check.attempt import ReadOnlyApi
 from .._check.check import Check
+from .._client.queue_notices import describe_hold
 from .._client.sync_client import Client, TaskHandle
 from .._operations.events import DEAL_PREFIX
 from .._rest.api import Api
@@ -537,6 +538,8 @@ class TestServer:
 
 
 def _describe(task: TaskRow) -> str:
+    if hold := task.get("hold"):
+        return f"a task of {task['capability']!r}. {describe_hold(hold)}"
     return f"{'a worker' if task['waiting'] else 'the handler'} of {task['capability']!r}"
 
 

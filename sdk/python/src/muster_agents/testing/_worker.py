@@ -86,7 +86,7 @@ class Controls:
         waits = bool(task["waiting_for"]) if wake_ms is None else wake_ms > now_ms()
         if self.awaited_events.get(task["id"]) and "event" not in task["waiting_for"]:
             return False
-        return waits and task["status"] == "pending" and not task["waiting"]
+        return waits and task["status"] == "pending" and not task["waiting"] and not task.get("hold")
 
 
 class TestWorker(Worker):

@@ -11,7 +11,7 @@ use std::sync::LazyLock;
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::tasks::lifecycle::job::Job;
-use muster_protocol::tasks::position::{GroupPositions, LANE_START};
+use muster_protocol::tasks::position::{GroupPositions, LANE_START, first_position, is_held_lane};
 use muster_protocol::tasks::record::queue_record::{Lane, Priority};
 
 use crate::sql::postgres::session::BY_KEY_SETTINGS;
@@ -89,13 +89,24 @@ async fn assign_in_group(
         return Ok(Vec::new());
     };
 
+    // Held tasks go to the end, because the workers that match none of them have read the others.
+    if is_held_lane(first.entry_lane()) {
+        return Ok(jobs
+            .iter()
+            .map(|job| (job.id, first_position(now)))
+            .collect());
+    }
+
     let floor = floors
         .get(&first.entry_lane())
         .copied()
         .unwrap_or(LANE_START.0);
     let mut positions = read_group_positions(sql, first, floor).await?;
-    let (front_jobs, other_jobs): (Vec<&Job>, Vec<&Job>) =
-        jobs.iter().partition(|job| job.belongs_at_front());
+    // Jobs that have already run, and jobs that are marked `goes_first`, go to the front of the
+    // lane.
+    let (front_jobs, other_jobs): (Vec<&Job>, Vec<&Job>) = jobs
+        .iter()
+        .partition(|job| job.state.attempt > 0 || job.goes_first);
     let mut assigned: Vec<_> = front_jobs
         .iter()
         .map(|job| (job.id, positions.front(now)))

@@ -7,6 +7,7 @@
 //! * `holder` is the server process to which the claiming worker is connected.
 //! * `phase` is `held` while the job waits for an earlier task, `parked` while its handler waits,
 //!   `limited` while a rule blocks it, and `in_review` while its price is still to be paid.
+//! * Whether a task has a hold is shown by `hold_reason`, not by `phase`.
 
 use std::collections::HashMap;
 
@@ -17,6 +18,7 @@ use muster_protocol::realtime::log::GroupMessage;
 use muster_protocol::tasks::lifecycle::job::{Job, JobSubject, QueueEntry, QueuePlacement};
 use muster_protocol::tasks::lifecycle::state::{ClaimLiveness, JobPhase};
 use muster_protocol::tasks::record::TaskStatus;
+use muster_protocol::tasks::record::task_hold::HoldCause;
 
 use crate::sql::{CombinedWrites, Row, Sql, SqlFailure, Value, values};
 use crate::tables::losses;
@@ -25,11 +27,13 @@ use crate::tables::tasks::damaged;
 /// The columns that [`read_entry`] expects. The query must give the table the alias `w`.
 pub const COLUMNS: &str = "w.lane, w.turn, w.due_at, w.state";
 
-const INSERT: &str = "INSERT INTO work (id, lane, party, phase, available_at, turn, due_at, holder, state, version, owner, priority, message)
-    VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8, ?9, ?10, ?11, ?12, ?13)";
+const INSERT: &str =
+    "INSERT INTO work (id, lane, party, phase, available_at, turn, due_at, holder, state, version,
+    hold_reason, hold_step, hold_owner, owner, priority, message)
+    VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8, ?9, ?10, ?11, ?12, ?13, ?14, ?15, ?16)";
 
 const UPDATE: &str = "UPDATE work SET lane = ?2, party = ?3, phase = ?4, available_at = ?5, turn = ?6, due_at = ?7, holder = ?8,
-    state = ?9, version = ?10 WHERE id IN (?1)";
+    state = ?9, version = ?10, hold_reason = ?11, hold_step = ?12, hold_owner = ?13 WHERE id IN (?1)";
 
 /// Reads [`COLUMNS`]. Returns `None` if an outer join found no entry.
 pub fn read_entry(row: &mut Row<'_>, job: TaskId) -> Result<Option<QueueEntry>, SqlFailure> {
@@ -52,6 +56,7 @@ fn update_values(job: &Job, position: Option<i64>, due_at: Option<Timestamp>) ->
         JobPhase::BehindEarlierTask(_) => "held",
         JobPhase::Parked => "parked",
         JobPhase::BlockedByRule(_) => "limited",
+        JobPhase::Unreleased => "unreleased",
         JobPhase::InReview(_) | JobPhase::Disputed | JobPhase::Ended(_) => "in_review",
     };
 
@@ -63,6 +68,18 @@ fn update_values(job: &Job, position: Option<i64>, due_at: Option<Timestamp>) ->
         .record()
         .map(|record| record.available_at)
         .unwrap_or_default();
+
+    let hold_cause = job
+        .state
+        .current_hold()
+        .and_then(|hold| hold.cause.as_ref());
+    let divergence = hold_cause.and_then(HoldCause::divergence);
+    let hold_owner = match divergence {
+        Some(divergence) => divergence.worker.owner,
+        None => hold_cause
+            .and(job.task())
+            .and_then(|task| task.client_owner),
+    };
 
     let state = Json::from_value(&job.state);
     let version = job.record().and_then(|record| record.version());
@@ -76,7 +93,10 @@ fn update_values(job: &Job, position: Option<i64>, due_at: Option<Timestamp>) ->
         due_at,
         holder,
         state,
-        version
+        version,
+        hold_cause.map(HoldCause::reason),
+        divergence.and_then(|divergence| divergence.step.as_deref()),
+        hold_owner
     ])
 }
 
