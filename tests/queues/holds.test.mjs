@@ -33,8 +33,8 @@ describe("held tasks", () => {
     await holdNext(fleet, agent);
     assert.match(await run("tasks", "--status", "held"), /held \(replay_diverged\)/);
     assert.match(await run("task", "show", task.id), new RegExp(`Held at.*${STEP}\\n.*Cause.*did not reach`));
-    assert.match(await consolePage(fleet.owner, "tasks?status=held"), new RegExp(`held.* at ${STEP}`));
-    assert.match(await consolePage(fleet.owner, `tasks/${task.id}`), /did not reach.*\/release/s);
+    assert.match(await consolePage(fleet.owner, "tasks?status=held"), new RegExp(`>held<.* at .*${STEP}`));
+    assert.match(await consolePage(fleet.owner, `tasks/${task.id}`), /did not reach.*>Release</s);
 
     for (const release of [
       () => run("task", "release", task.id),
@@ -55,13 +55,13 @@ describe("held tasks", () => {
     const webhook = { url: receiver.url, events: ["task.failed"] };
     await world.server.ok("POST", "/api/v1/webhooks", { key: buyer.client.key, body: webhook });
     const [agent, line] = [await seller.agent(), await buyer.line(buyer.client)];
-    const task = await buyer.give({ capability: seller.capability, audience: "anybody", deadline_ms: DEADLINE_MS });
+    const task = await buyer.give({ capability: seller.capability, provider_agent_id: agent.id, deadline_ms: DEADLINE_MS });
     await holdClaimed(seller, agent, await claimAs(seller, agent, "old"));
 
     const hasAlert = async ({ owner }) =>
       (await list(world.server, owner, "alerts")).some(({ type }) => type === "held_tasks");
     await until("the seller is alerted", () => hasAlert(seller));
-    assert.equal((await seller.ok(agent, `GET /${task.id}`)).hold.step, STEP);
+    assert.equal((await list(world.server, seller.owner, "tasks", { status: "held" }))[0].hold.step, STEP);
     assert.deepEqual([Object.keys((await buyer.show(task)).hold), await hasAlert(buyer)], [["since"], false]);
 
     async function assertNothingLeaks() {

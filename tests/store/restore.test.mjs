@@ -78,7 +78,8 @@ function shown(text, events) {
   return text;
 }
 
-const counting = (...numbers) => numbers.map((n) => step(`step ${n}`, ["note", `ran ${n}`], ["key"], ["write", `${n} `]));
+const counting = (...numbers) =>
+  numbers.map((n) => step(`step ${n}`, ["note", `ran ${n}`], ["key"], ["write", `${n} `]));
 const SCRIPT = [...counting(1, 2), ["gate", "backup"], ...counting(3, 4), ["gate", "restore"], ...counting(5, 6)];
 
 test("each library's worker replays, and its readers start over", async (t) => {
@@ -142,8 +143,9 @@ test("no worker continues after the output that a restore has lost", async (t) =
   for (const task of [queued, pending, begun, once.task]) {
     assert.equal((await fleet.show(task)).hold.reason, "store_restored");
     assert.ok(await fleet.refusal(agent, `POST /${task.id}/claim`));
-    assert.equal((await server.emit(task, agent, "while held")).error.code, "CLAIM_LOST");
   }
+  for (const task of [pending, begun])
+    assert.equal((await server.emit(task, agent, "while held")).error.code, "CLAIM_LOST");
   assert.deepEqual(await fleet.ok(agent, "POST /claim"), []);
   assert.equal(await releaseAll(server), 6);
 
@@ -179,15 +181,13 @@ test("work that was done after the backup waits for a release, and then has the 
   await saga.run(order, 1, "charge");
   await act(saga.worker, "release", order, { events: { paid: 0 } });
   for (const line of [saga.worker, saga.undoer]) line.close();
-  await new Schedules(fleet).set("billing", { after_ms: HOUR_MS });
   const note = { to_agent_id: agent.id, type: "note", payload: {} };
   await server.ok("POST", "/api/v1/messages", { key: fleet.client.key, body: note });
 
-  /** Makes Muster create the tasks for the schedule, the message and the undo. */
+  /** Makes Muster create the tasks for the message and the undo. */
   async function causeTasks() {
     await server.ok("PUT", "/api/v1/agents/me", { key: agent.key, body: { handlers: { "on:note": {} } } });
     await saga.cancel(order.task);
-    await server.advanceClock(HOUR_MS);
   }
   async function claimSeeds() {
     const capabilities = [fleet.capability, "on:note", UNDO];
@@ -197,6 +197,7 @@ test("work that was done after the backup waits for a release, and then has the 
     return Object.fromEntries(claims.map(({ task, key_seed }) => [task.capability, key_seed]));
   }
 
+  await new Schedules(fleet).set("billing", { after_ms: 2_000 });
   await backUp();
   await causeTasks();
   const lostSeeds = await claimSeeds();

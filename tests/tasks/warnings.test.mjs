@@ -63,10 +63,10 @@ describe("stored warnings", () => {
     const task = await fleet.give();
     const claim = await worker.next();
     await warn(worker, claim, ...Array.from({ length: 16 }, (_, number) => warning(`lesser_${number}`)));
-    await warn(worker, claim, warning("lesser"), warning("step_not_replayed"), warning("step_not_replayed", "Again."));
+    await warn(worker, claim, warning("lesser"), warning("tool_repeated"), warning("tool_repeated", "Again."));
 
     const { warnings } = await fleet.show(task);
-    assert.deepEqual([warnings.length, warnings.at(-1).code], [17, "step_not_replayed"]);
+    assert.deepEqual([warnings.length, warnings.at(-1).code], [17, "tool_repeated"]);
   });
 
   test("the command and the console show a warning as text", async () => {

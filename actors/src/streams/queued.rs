@@ -242,7 +242,11 @@ impl StreamService {
             .await
             .unwrap_or_else(|_| Err(ErrorCode::Internal.into()))
         {
-            Err(refusal) if refusal.code.retryable() => Err(refusal),
+            Err(refusal)
+                if refusal.code.retryable() || refusal.code == ErrorCode::InvalidPayload =>
+            {
+                Err(refusal)
+            }
             // Ignore other errors, such as a lost claim. The queue checks the claim itself
             // afterwards.
             _ => Ok(()),

@@ -120,7 +120,10 @@ export const HOLD_CASES = {
   async [`${PARKED_RUNS} parked runs meet a deploy that renames a step, and the rollback completes them`](projects) {
     const project = await projects.fresh();
     const reserve = ["stepWith", { name: "reserve", undo: "script" }, [["note", "reserve"]]];
-    const tasks = await parkedBeforeDeploy(project, range(PARKED_RUNS).map(() => [reserve, RENAMED]));
+    const tasks = await parkedBeforeDeploy(
+      project,
+      range(PARKED_RUNS).map(() => [reserve, RENAMED]),
+    );
 
     await project.worker(NEW_RELEASE);
     for (const task of tasks) assert.equal((await holdOf(task)).step, "charge");

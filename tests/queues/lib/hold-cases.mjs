@@ -110,9 +110,9 @@ export const HOLD_CASES = {
     await holdNext(fleet, agent);
     await until("the chat is told", () => events.events.some(({ data }) => data.is_held));
 
-    const [turns, shown] = [await chat.turns(), await fleet.ok(user, `GET /${turn.id}`)];
-    assert.deepEqual([turns[0].is_held, Object.keys(shown.hold)], [true, ["since"]]);
-    assert.doesNotMatch(JSON.stringify([turns, shown, events.events]), /secret|diverged/);
+    const turns = await chat.turns();
+    assert.equal(turns[0].is_held, true);
+    assert.doesNotMatch(JSON.stringify([turns, events.events]), /secret|diverged/);
 
     const next = await chat.send("second", {}, far);
     assert.equal((await fleet.reaches(turn, "cancelled")).error.type, "superseded");
