@@ -138,7 +138,7 @@ describe("clients", () => {
         await act(worker, "release", first, { questions: [{ id: "run", kind: "tool", call: "c" }] });
 
         const answer = await calling;
-        if (expected === "rejected") await assert.rejects(answer(text), { status: 422, message: /could repeat/ });
+        if (expected === "rejected") await assert.rejects(answer(text), { status: 400, message: /could repeat/ });
         const answering = answer(expected === "rejected" ? "pay" : text);
         const second = await worker.next();
         await act(worker, "complete", second, { output: "done" });
@@ -159,7 +159,7 @@ describe("clients", () => {
     await act(worker, "release", claim, { questions: [{ id: "city", kind: "input", prompt: "Which city?" }] });
     const { id } = await asking;
 
-    const rejection = { status: 422, message: new RegExp(`task ${claim.task.id}`) };
+    const rejection = { status: 400, message: new RegExp(`task ${claim.task.id}`) };
     const { model, messages } = doors.completion("pay", "Which city?", "Oslo");
     await assert.rejects(chat.completions.create({ model, messages }), rejection);
     await assert.rejects(responses.create({ model, input: messages }), rejection);
@@ -173,8 +173,10 @@ describe("clients", () => {
     const worker = await fleet.worker({ slots: 9 });
     const { chat, responses } = doors.openai();
     const clients = [
-      (options) => chat.completions.create(doors.completion("pay"), options).then(({ choices }) => choices[0].message.content),
-      (options) => responses.create({ model: doors.target, input: "pay" }, options).then(({ output_text }) => output_text),
+      (options) =>
+        chat.completions.create(doors.completion("pay"), options).then(({ choices }) => choices[0].message.content),
+      (options) =>
+        responses.create({ model: doors.target, input: "pay" }, options).then(({ output_text }) => output_text),
     ];
 
     // Each client loses the connection of its first request, and retries it.

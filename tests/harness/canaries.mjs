@@ -103,8 +103,8 @@ export async function plantTurn(fleet, who, word) {
   return { chat, tasks: [first, turn, child] };
 }
 
-/** An ended task that `provider` has done, with all that a direct task can have. */
-export async function plantTask(fleet, provider, word, { ok }) {
+/** An ended task that `provider` has done, with all that a direct task can have. Its meter is the provider's data. */
+export async function plantTask(fleet, provider, word, { ok }, meter = word("meter")) {
   const { client } = fleet;
   const task = await ok(client, "POST /tasks", {
     provider_agent_id: provider.id,
@@ -123,7 +123,7 @@ export async function plantTask(fleet, provider, word, { ok }) {
   await ok(provider, `POST /tasks/${task.id}/usage`, {
     id: "1",
     step: word("paidstep"),
-    amounts: { [word("meter")]: 1 },
+    amounts: { [meter]: 1 },
   });
   await ok(client, `POST /tasks/${task.id}/messages`, { content: word("note") });
   await ok(client, `POST /tasks/${task.id}/events`, { name: word("eventname"), body: word("eventbody") });
@@ -135,6 +135,16 @@ export async function plantTask(fleet, provider, word, { ok }) {
   await ok(provider, `PUT /tasks/${task.id}/complete`, { output: word("output") });
   for (const path of ["", "/messages", "/stream?after=0"]) await ok(provider, `GET /tasks/${task.id}${path}`);
   return task;
+}
+
+async function plantDeletedUsage(fleet, word) {
+  const worker = await fleet.worker();
+  const { id } = await fleet.give({ tags: { org: word("usagetag") } });
+  const claim = await worker.next();
+  await fleet.ok(worker.agent, `POST /${id}/usage`, { id: "1", amounts: { [word("meter")]: 1 } });
+  await act(worker, "complete", claim);
+  worker.close();
+  await fleet.ok(fleet.client, `DELETE /${id}`);
 }
 
 async function plantDealings(fleet, partner, word, { ok }) {
@@ -278,7 +288,12 @@ export async function plantUser(node, open) {
   });
   const fleet = Object.assign(new Fleet(), { node, open, capability: word("capability"), owner, client });
   await requests.ok(client, "PUT /agents/me", { input_schemas: { code: { description: word("schema") } } });
-  await requests.ok(client, `PUT /rules/${word("rule")}`, { use: { tasks: 1_000 }, every_ms: 3_600_000, running: 99 });
+  await requests.ok(client, `PUT /rules/${word("rule")}`, {
+    match: { capability: fleet.capability },
+    use: { tasks: 1_000 },
+    every_ms: 3_600_000,
+    running: 99,
+  });
   const partner = await signingAgent(node, { owner: await node.user() });
   await credit(node, partner, "10");
   // Nobody listens there, so deliveries wait.
@@ -286,10 +301,11 @@ export async function plantUser(node, open) {
   await requests.ok(owner, "POST /webhooks", { url: `${url}/${word("webhook")}` });
   await requests.ok(partner, "POST /webhooks", { url });
 
+  await plantDeletedUsage(fleet, word);
   const app = await appFor(fleet);
   const { tasks } = await plantTurn(fleet, app.user(word("enduser")), word);
   for (const task of tasks) await requests.ok(operator, `GET /tasks/${task.id}/stream?after=0`);
-  await plantTask(fleet, partner, word, requests);
+  await plantTask(fleet, partner, word, requests, "tokens");
   await plantDealings(fleet, partner, word, requests);
   await plantApp(app, word);
   await plantInstance(fleet, word);

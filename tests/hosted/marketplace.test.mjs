@@ -51,16 +51,15 @@ describe("hosted agents in the marketplace", { concurrency: 2 }, () => {
     assert.deepEqual((await customer.outcome(task, "completed")).output, { capability: "code" });
   });
 
-  test("an addressed task that a rule cannot delay gets a warning", async () => {
+  test("an addressed task waits for a rule", async () => {
     const { server, owner, agent } = world;
     const rule = { match: { kind: "paused" }, running: 0 };
     await server.ok("PUT", "/api/v1/rules/pause", { token: owner.token, body: rule });
     const order = { provider_agent_id: agent.id, capability: "code", input: {}, tags: { kind: "paused" } };
-    const { warnings } = await customer.outcome(await customer.ask("POST", "/tasks", order), "completed");
-    assert.deepEqual(
-      warnings.map(({ code }) => code),
-      ["rule_not_enforced"],
-    );
+    const task = await customer.ask("POST", "/tasks", order);
+    await becomes(async () => (await customer.ask("GET", `/tasks/${task.id}`)).held_by, "pause");
+    await server.ok("DELETE", "/api/v1/rules/pause", { token: owner.token });
+    await customer.outcome(task, "completed");
   });
 
   test("Muster checks rules and budgets for a host that has no steps, such as one in Rust", async () => {

@@ -30,7 +30,7 @@ describe("the guide to rules", () => {
     const { out } = await (await project.startFile("guide.py", program.join("\n"))).succeeds();
     assert.equal(out, "BulkResult(matching=1, done=1, refused=())\n1 1\n");
     const names = (await project.client.rules()).map(({ name }) => name);
-    assert.deepEqual(names, ["daily", "jobs", "one-deploy", "per-org", "provider", "turns"]);
+    assert.deepEqual(names, ["daily", "jobs", "one-deploy", "per-buyer", "per-org", "provider", "turns"]);
     const isDone = async () => (await project.client.tasks({ status: "completed" })).length === 2;
     await until("both have completed", isDone);
     const [, { value, amounts }] = await project.client.usage({ per: "org" });

@@ -326,7 +326,7 @@ describe("claims", () => {
     await world.advance(60_000);
     await becomes(told, [plain.id, leased.id, leased.id]);
     await fleet.ok(agent, `POST /${leased.id}/chunk`, { content: "b" });
-    await world.advance(30 * 86_400_000);
+    await world.advance(6 * 86_400_000);
     await fleet.reaches(leased, "failed");
     await becomes(() => told().slice(3), [delayed.id]);
     await fleet.ok(fleet.client, `POST /${delayed.id}/reassign`, { provider_agent_id: other.id });

@@ -365,7 +365,8 @@ describe("events", () => {
       await park(child, { paid: 0 });
       return child.task;
     }
-    const bodiesOf = async ({ id }) => (await fleet.ok(worker.agent, `GET /${id}/events`)).map(({ body }) => body);
+    const bodiesOf = async ({ id }) =>
+      (await fleet.ok(worker.agent, `GET /${id}/events`)).map(({ text }) => JSON.parse(text));
 
     const first = await waitingChild();
     const woken = await worker.next();

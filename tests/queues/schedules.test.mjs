@@ -410,19 +410,21 @@ describe("schedules", () => {
   test("a post, a scheduled run and the backend's next turn get the app's task options", async () => {
     const fleet = await world.fleet();
     const worker = await fleet.worker({ slots: 4 });
-    const app = await appFor(fleet, { task: { tries_max: 7, priority: "idle", tags: { plan: "free" } } });
-    await new Chat(fleet, "chat", app.user("ada")).send("hi");
+    const options = { tries_max: 7, priority: "idle", metadata: { site: "shop" }, tags: { plan: "free" } };
+    const app = await appFor(fleet, { task: options });
+    const ada = app.user("ada", { exp: Math.floor((await nowMs()) / 1_000) + 7_200 });
+    await new Chat(fleet, "chat", ada).send("hi");
     const turn = await worker.next();
     const optionsOf = async (task) => {
-      const { tries_max, priority, tags } = await fleet.show(task);
-      return [tries_max, priority, tags.plan];
+      const { metadata, priority, tags } = await fleet.show(task);
+      return [metadata.site, priority, tags.plan];
     };
 
     const post = (more) => fleet.ok(worker.agent, `POST /${turn.task.id}/turns`, { instruction: "tell", ...more });
-    assert.deepEqual(await optionsOf(await post()), [7, "idle", "free"]);
-    assert.deepEqual(await optionsOf(await post({ tries_max: 2 })), [2, "idle", "free"]);
+    assert.deepEqual(await optionsOf(await post()), ["shop", "idle", "free"]);
+    assert.deepEqual(await optionsOf(await post({ priority: "urgent" })), ["shop", "urgent", "free"]);
     const next = await new Chat(fleet).send("more", { external_client: "ada" });
-    assert.deepEqual(await optionsOf(next), [7, "idle", "free"]);
+    assert.deepEqual(await optionsOf(next), ["shop", "idle", "free"]);
 
     const reminder = { after_ms: 60_000, task: { capability: fleet.capability, input: "remind" } };
     const { task } = await fleet.ok(worker.agent, `PUT /${turn.task.id}/schedules/reminder`, reminder);

@@ -123,28 +123,6 @@ describe("usage", () => {
     assert.deepEqual(await costs({ before: "2d" }), {});
   });
 
-  test("of a deleted order stays in the seller's totals for 400 days, and says if it has lost its tags", async () => {
-    const [buyer, seller] = [await working(), await working()];
-    await buyer.fleet.give({ capability: seller.fleet.capability, audience: "anybody", tags: { org: "acme" } });
-    const claim = await seller.worker.next();
-    await seller.use(claim, { cost: 1 });
-    await act(seller.worker, "complete", claim);
-    await buyer.fleet.ok(buyer.fleet.client, `DELETE /${claim.task.id}`);
-    const { owner } = seller.fleet;
-    assert.deepEqual(await sums(owner, { per: "org" }), [{ at: null, value: null, amounts: { cost: "1" } }]);
-    assert.deepEqual(await sums(buyer.fleet.owner), []);
-
-    // A total looks like this if its hour had no room for its tags.
-    await query(world.server, `UPDATE deleted_usage SET capability = NULL WHERE capability = '${claim.task.capability}'`);
-    const env = { MUSTER_URL: world.server.url, MUSTER_ADMIN_TOKEN: owner.token };
-    assert.match((await muster(["usage", "--per", "org"], { env })).stderr, /may be too low/);
-    const headers = { cookie: await cookieOf(world.server, owner.token) };
-    assert.match((await world.server.request("GET", "/console/usage?per=org", { headers })).text, /may be too low/);
-
-    await world.server.advanceClock(401 * DAY_MS, { purge: true });
-    assert.deepEqual(await sums(owner, { since: "500d" }), []);
-  });
-
   test("is added up exactly over several pages, for an owner, a tag and the operator", async () => {
     const { server } = world;
     const owners = [];
@@ -468,5 +446,30 @@ describe("usage", () => {
 
     assert.deepEqual((await post()).budget, { tokens: "10", "@paid": "2" });
     assert.deepEqual((await post({ budget: { cost: 1 } })).budget, { cost: "1" });
+  });
+
+  test("of a deleted order stays in the seller's totals for 400 days, and says if it has lost its tags", async () => {
+    const [buyer, seller] = [await working(), await working()];
+    await buyer.fleet.give({ capability: seller.fleet.capability, audience: "anybody", tags: { org: "acme" } });
+    const claim = await seller.worker.next();
+    await seller.use(claim, { cost: 1 });
+    await act(seller.worker, "complete", claim);
+    await buyer.fleet.ok(buyer.fleet.client, `DELETE /${claim.task.id}`);
+    const { owner } = seller.fleet;
+    assert.deepEqual(await sums(owner, { per: "org" }), [{ at: null, value: null, amounts: { cost: "1" } }]);
+    assert.deepEqual(await sums(buyer.fleet.owner), []);
+
+    // A total looks like this if its hour had no room for its tags.
+    await query(
+      world.server,
+      `UPDATE deleted_usage SET capability = NULL WHERE capability = '${claim.task.capability}'`,
+    );
+    const env = { MUSTER_URL: world.server.url, MUSTER_ADMIN_TOKEN: owner.token };
+    assert.match((await muster(["usage", "--per", "org"], { env })).stderr, /may be too low/);
+    const headers = { cookie: await cookieOf(world.server, owner.token) };
+    assert.match((await world.server.request("GET", "/console/usage?per=org", { headers })).text, /may be too low/);
+
+    await world.server.advanceClock(401 * DAY_MS, { purge: true });
+    assert.deepEqual(await sums(owner, { since: "500d" }), []);
   });
 });

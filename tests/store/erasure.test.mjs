@@ -69,9 +69,13 @@ describe("erasure", () => {
 
     await ok("DELETE", `/tasks/${task.id}`, fleet.owner);
     assert.deepEqual(canaries.foundIn(await requests.repeat()), []);
-    assert.deepEqual(await stored(canaries), []);
     assertRefused(await world.server.request(...requests.sent[0]), 409, "IDEMPOTENCY_ANSWER_NOT_KEPT");
     assert.deepEqual(await ok("GET", "/tasks", fleet.client), []);
+
+    // The provider's usage totals are its own.
+    assert.deepEqual(await stored(canaries), ["meter"]);
+    await ok("DELETE", `/agents/${provider.id}`, provider);
+    assert.deepEqual(await stored(canaries), []);
   });
 
   test("the key of a deleted task is rejected", async () => {

@@ -239,7 +239,7 @@ describe("a task that is handed over", () => {
     await api.ok("POST", `/tasks/${cancelled.id}/cancel`, from);
 
     const overlapping = await api.offer(from, to, { task: undefined, task_id: ordered.id });
-    assertRefused(overlapping, 422, "INVALID_PAYLOAD", { field: "payload.task_id" });
+    assertRefused(overlapping, 422, "VALIDATION_ERROR", { field: "payload.task_id" });
     for (const task of [cancelled, delegated]) await api.hand(from, to, { task: undefined, task_id: task.id });
   });
 

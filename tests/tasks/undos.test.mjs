@@ -375,7 +375,12 @@ describe("undos and ordered cleanups", () => {
     const child = await saga.worker.next();
     await work(child);
     await act(saga.worker, "complete", child);
-    const call = record(number, `call ${number}`, { kind: "call", child: child.task.id, revision: 100 + number, ...more });
+    const call = record(number, `call ${number}`, {
+      kind: "call",
+      child: child.task.id,
+      revision: 100 + number,
+      ...more,
+    });
     await saga.post(parent, "renew", { records: [call] });
     return child.task;
   }

@@ -217,7 +217,8 @@ impl BatchListener for EffectPublisher {
         // `task.created`. Some of the agent's processes may only listen for this event and never
         // ask the queue for work, so they would not notice the task otherwise.
         let resend_to_provider = || {
-            if policy.has_named_provider && task.status == TaskStatus::Pending {
+            let is_available = task.status == TaskStatus::Pending && !job.is_blocked_by_rule();
+            if policy.has_named_provider && is_available {
                 self.send_to_provider(task);
             }
         };

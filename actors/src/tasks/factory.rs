@@ -19,6 +19,7 @@ use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::tasks::position;
+use muster_protocol::tasks::record::hold::Hold;
 use muster_protocol::tasks::record::links::TaskLinks;
 use muster_protocol::tasks::record::payment::{Payment, RequestHash};
 use muster_protocol::tasks::record::policy::DEADLINE_MS_MAX;
@@ -265,7 +266,15 @@ impl TaskFactory {
         let default_deadline = self.default_deadline(requested.available_at);
         requested.options.policy.deadline_at =
             requested.options.policy.deadline_at.or(default_deadline);
+        let may_run_unclaimed = requested.options.policy.may_run_unclaimed;
         task.queue = Some(requested);
+
+        if may_run_unclaimed {
+            let rules = self.context.store.rulebook().await?;
+            if rules.needs_queue(task, task.created_at) {
+                task.hold_back(Hold::Rules);
+            }
+        }
         Ok(())
     }
 }

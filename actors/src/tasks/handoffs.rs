@@ -141,6 +141,13 @@ impl Handoffs {
             }
         }
 
+        // The deadline must not end an offer that the recipient may still answer.
+        let deadline_at = self.factory.default_deadline(message.expires_at);
+        task.direct_deadline_at = deadline_at;
+        if let Some(record) = &mut task.queue {
+            record.options.policy.deadline_at = deadline_at;
+        }
+
         // The price may have risen since the original of a duplicate was accepted.
         if let Err(refusal) = self.admission.require_price(&recipient, &task)
             && !self.is_duplicate(new_message).await?

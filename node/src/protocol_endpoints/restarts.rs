@@ -35,10 +35,25 @@ pub(super) struct RepeatableRequest {
 }
 
 impl RepeatableRequest {
-    /// Returns the mark of a task that this request has abandoned. The mark tells whether the
-    /// request created the task, or only continued it.
+    /// Returns the mark of a task that this try of the request has abandoned. The mark tells whether
+    /// the try created the task, or only continued it.
     fn mark(self, has_created_task: bool) -> [u8; 16] {
-        derive_id(&[&self.fingerprint, &[u8::from(has_created_task)]])
+        let retry_count = self.retry_count.to_be_bytes();
+        derive_id(&[
+            &self.fingerprint,
+            &retry_count,
+            &[u8::from(has_created_task)],
+        ])
+    }
+
+    /// Returns the tries whose tasks may still be waiting for this one, newest first. The previous try
+    /// may not have reached the server.
+    fn earlier_tries(self) -> impl Iterator<Item = Self> {
+        let retry_counts = (0..self.retry_count).rev().take(2);
+        retry_counts.map(move |retry_count| Self {
+            retry_count,
+            ..self
+        })
     }
 
     /// Abandons `task`, and cancels it unless a retry of this request takes it over in time.
@@ -57,12 +72,8 @@ impl RepeatableRequest {
             closing.run_until_cancelled(tokio::time::sleep(wait)).await;
 
             // A node that shuts down cancels no task, but must not leave the mark behind.
-            if cancellation
-                .take_abandoned(mark, Some(task))
-                .await?
-                .is_none()
-                || closing.is_cancelled()
-            {
+            let unclaimed = cancellation.take_abandoned(mark, Some(task)).await?;
+            if unclaimed.is_none() || closing.is_cancelled() {
                 return Ok(());
             }
         }
@@ -86,20 +97,19 @@ impl EndpointClient {
         &self,
         request: Option<RepeatableRequest>,
     ) -> Result<Option<TaskId>, Refusal> {
-        let Some(request) = request.filter(|request| request.retry_count > 0) else {
-            return Ok(None);
-        };
-
         let cancellation = &self.app.core.tasks.cancellation;
-        let created_task = cancellation
-            .take_abandoned(request.mark(true), None)
-            .await?;
-        if created_task.is_none() {
-            cancellation
-                .take_abandoned(request.mark(false), None)
-                .await?;
+        for earlier in request
+            .into_iter()
+            .flat_map(RepeatableRequest::earlier_tries)
+        {
+            for has_created_task in [true, false] {
+                let mark = earlier.mark(has_created_task);
+                if let Some(task) = cancellation.take_abandoned(mark, None).await? {
+                    return Ok(has_created_task.then_some(task));
+                }
+            }
         }
-        Ok(created_task)
+        Ok(None)
     }
 
     /// Rejects a request that answers the task `id` but cannot continue it, if a new task could

@@ -23,8 +23,7 @@ use crate::tasks::lifecycle::job::Job;
 use crate::tasks::record::Task;
 use crate::tasks::record::amounts::TASKS_METER;
 use crate::tasks::record::queue_record::Lane;
-use crate::tasks::record::tags::side_tag_value;
-use crate::tasks::record::tags::{BUYER, Tags};
+use crate::tasks::record::tags::{BUYER, Tags, side_tag_value};
 
 /// One owner's rules, by name.
 pub type RuleSet = BTreeMap<String, Rule>;

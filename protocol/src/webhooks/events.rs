@@ -121,12 +121,14 @@ impl WebhookEvent {
 
         // A task becomes runnable when its wait ends (`Woken`), or when its owner's limits allow it
         // to start (`AllowedByRules`). A conversation turn (the task for one chat message) also
-        // becomes runnable when the turns before it have ended.
+        // becomes runnable when the turns before it have ended, and a held task when its hold is lifted.
+        let was_blocked = task.conversation_if_turn().is_some() || job.was_held();
         let becomes_runnable = |effect: &JobEffect| {
             matches!(effect, JobEffect::Woken | JobEffect::AllowedByRules)
-                || *effect == JobEffect::BecameAvailable && task.conversation_if_turn().is_some()
+                || *effect == JobEffect::BecameAvailable && was_blocked
         };
-        if job.state.policy.has_named_provider && job.effects.iter().any(becomes_runnable) {
+        let may_start = job.state.policy.has_named_provider && !job.is_blocked_by_rule();
+        if may_start && job.effects.iter().any(becomes_runnable) {
             let created =
                 Self::for_task_event_kinds(task, vec![WebhookEventKind::TaskCreated]).pop();
             events.extend(created.map(|event| Self {

@@ -7,6 +7,7 @@ export default {
     "Limit concurrency",
     "Limit open tasks",
     "Fair queueing",
+    "Limit other owners' tasks",
     "Count what tasks use",
     "Limit the request rate",
     "Cap the cost",

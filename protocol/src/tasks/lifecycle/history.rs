@@ -114,19 +114,11 @@ pub fn timeline_events(job: &Job) -> Vec<TimelineEvent> {
             JobEffect::Requeued(_, reason, _, message) => {
                 (Some(reason.as_str().into()), message.as_deref())
             }
-            JobEffect::Parked(_) => (
-                Some(
-                    job.state
-                        .waits
-                        .reasons(
-                            job.record()
-                                .is_some_and(|record| record.cleanup_of.is_some()),
-                        )
-                        .join(","),
-                )
-                .filter(|reasons| !reasons.is_empty()),
-                None,
-            ),
+            JobEffect::Parked(_) => {
+                let is_cleanup = job.task().is_some_and(|task| task.cleanup().is_some());
+                let reasons = job.state.waits.reasons(is_cleanup).join(",");
+                (Some(reasons).filter(|reasons| !reasons.is_empty()), None)
+            }
             JobEffect::BlockedByRule(rule) => (Some("rule".into()), Some(rule.as_str())),
             JobEffect::Answered { answer, .. } => (
                 job.state.waits.questions().next().map(|_| "input".into()),

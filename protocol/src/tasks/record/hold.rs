@@ -27,6 +27,9 @@ pub enum Hold {
     Cleanups(CleanupWait),
     /// The task is a turn.
     EarlierTurn(EndedTurn),
+    /// The task's provider may run it without a claim, and must not hear of it before the queue has
+    /// applied the rules. The first check lifts this hold.
+    Rules,
 }
 
 /// A turn that has ended, and whose cleanups may still be open.
@@ -76,7 +79,7 @@ impl Hold {
     pub const fn cleanup_wait(&self) -> Option<&CleanupWait> {
         match self {
             Self::Cleanups(wait) => Some(wait),
-            Self::Steps(_) | Self::CleanupsAhead(_) | Self::EarlierTurn(_) => None,
+            Self::Steps(_) | Self::CleanupsAhead(_) | Self::EarlierTurn(_) | Self::Rules => None,
         }
     }
 

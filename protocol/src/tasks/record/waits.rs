@@ -310,6 +310,7 @@ impl TaskWaits {
         let reason = match self.hold.as_deref() {
             Some(Hold::Steps(_)) => "steps",
             Some(Hold::Cleanups(_) | Hold::CleanupsAhead(_) | Hold::EarlierTurn(_)) => "cleanup",
+            Some(Hold::Rules) => "rule",
             None if is_cleanup => "cleanup",
             None => "turn",
         };

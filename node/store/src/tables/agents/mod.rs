@@ -456,14 +456,15 @@ pub(super) fn audience_condition(search: &CapabilitySearch) -> (&'static str, Va
 }
 
 /// Returns the capabilities of the active agents that may work on the searching client's tasks. The
-/// client's own capabilities are left out.
+/// client's own capabilities are not listed, but a search for one capability finds them.
 pub async fn served_capabilities(
     sql: &Sql<'_>,
     search: &CapabilitySearch,
 ) -> Result<Vec<String>, SqlFailure> {
     let (in_audience, audience_id) = audience_condition(search);
     // In its owner's queue, the client runs its own task if no other agent has the capability.
-    let includes_client = matches!(search.audience, QueueAudience::Owner(_));
+    let includes_client =
+        search.only_capability.is_some() && matches!(search.audience, QueueAudience::Owner(_));
     let from_clause = format!(
         "FROM agents JOIN agent_capabilities ON agents.id = agent
         WHERE status = 'active' AND (agents.id <> ?1 OR {includes_client}) AND {in_audience}"

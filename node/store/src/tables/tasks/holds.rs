@@ -52,6 +52,7 @@ async fn review_one(
             let progress = cleanup_progress(sql, &[turn.task], false).await?;
             job.review_turn_hold(turn, &progress, now);
         }
+        Hold::Rules => job.lift_hold(now),
     }
     Ok(())
 }

@@ -4,7 +4,7 @@
 //! The store calls these methods before it applies an event to a held job. That event then queues
 //! the job if the hold is gone, and copies the changes to the task's record.
 
-use super::{Job, JobSubject};
+use super::{Job, JobSubject, QueuePlacement};
 use crate::base::ids::TaskId;
 use crate::base::time::Timestamp;
 use crate::tasks::cleanups::stopping::{RunningWork, StopProgress, early_start_warning};
@@ -24,6 +24,12 @@ impl Job {
     pub fn open_hold(&self) -> Option<&Hold> {
         let is_delayed = matches!(self.state.phase, JobPhase::Delayed(_));
         self.state.waits.hold.as_deref().filter(|_| is_delayed)
+    }
+
+    /// Returns whether the job had a hold before this batch began.
+    #[must_use]
+    pub fn was_held(&self) -> bool {
+        matches!(&self.placement, QueuePlacement::Stored(entry) if entry.state.waits.hold.is_some())
     }
 
     /// Reviews the hold of a cleanup. `work` is what may still be running of the ended task.
@@ -95,7 +101,7 @@ impl Job {
         self.state.phase = JobPhase::Delayed(now.plus_ms(interval_ms));
     }
 
-    fn lift_hold(&mut self, now: Timestamp) {
+    pub fn lift_hold(&mut self, now: Timestamp) {
         self.state.waits.hold = None;
 
         // The task may also have a delay of its own, which has not passed yet.
