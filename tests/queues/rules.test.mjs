@@ -163,7 +163,7 @@ describe("rules", () => {
     await act(pooled, "complete", claim);
 
     for (const { id } of tasks) {
-      assert.equal((await told.next("task.created")).id, id);
+      assert.equal((await told.next("task.created")).task.id, id);
       assert.equal((await rules.use("stop")).running, 1);
       await fleet.ok(told.agent, `POST /${id}/chunk`, { content: "a" });
       assert.deepEqual(told.all("task.created"), []);

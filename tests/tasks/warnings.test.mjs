@@ -281,6 +281,8 @@ describe("warnings about work that changes hands or never ends", () => {
     const second = await serve({});
     assert.equal((await second.next()).task.trigger.message_id, begun.id);
     await until("the stop", async () => (await statusOf(paid)) === "rejected");
+    const [{ error, warnings }] = await fleet.ok(agent, "GET ?status=failed");
+    assert.deepEqual([error.type, warnings], ["handler_restarted", undefined]);
 
     await fleet.ok(agent, `POST /${paid.id}/retry`);
     const resumed = await second.next();

@@ -197,6 +197,15 @@ mod tests {
     }
 
     #[test]
+    fn the_warning_of_a_lost_handler_stops_its_task_unless_a_worker_has_begun_it() {
+        let warnings = r#""warnings":[{"code":"handler_restarted","message":"Lost."}]"#;
+        let waiting = completed(&format!("{{{warnings}}}"), false).unwrap();
+        assert!(waiting.contains(r#""restart_reason":"Lost. "#), "{waiting}");
+        let begun = format!(r#"{{{warnings},"workers":["a"]}}"#);
+        assert_eq!(completed(&begun, false), None);
+    }
+
+    #[test]
     fn the_options_of_a_task_with_claims_are_the_end_users_unless_the_record_says_otherwise() {
         assert_eq!(completed("{}", true).unwrap(), r#"{"options_by":"client"}"#);
         assert_eq!(completed("{}", false), None);
