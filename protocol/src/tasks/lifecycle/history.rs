@@ -115,19 +115,11 @@ pub fn timeline_events(job: &Job) -> Vec<TimelineEvent> {
             JobEffect::Requeued(_, reason, _, message) => {
                 (Some(reason.as_str().into()), message.as_deref())
             }
-            JobEffect::Parked(_) | JobEffect::HoldReleased => (
-                Some(
-                    job.state
-                        .waits
-                        .reasons(
-                            job.record()
-                                .is_some_and(|record| record.cleanup_of.is_some()),
-                        )
-                        .join(","),
-                )
-                .filter(|reasons| !reasons.is_empty()),
-                None,
-            ),
+            JobEffect::Parked(_) | JobEffect::HoldReleased => {
+                let is_cleanup = job.task().is_some_and(|task| task.cleanup().is_some());
+                let reasons = job.state.waits.reasons(is_cleanup).join(",");
+                (Some(reasons).filter(|reasons| !reasons.is_empty()), None)
+            }
             JobEffect::BlockedByRule(rule) => (Some("rule".into()), Some(rule.as_str())),
             // The timeline has several owners as readers, so it does not name a worker's mismatch.
             JobEffect::Held => {

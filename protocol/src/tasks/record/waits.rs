@@ -327,6 +327,7 @@ impl TaskWaits {
                 | Prerequisite::CleanupsAhead(_)
                 | Prerequisite::EarlierTurn(_),
             ) => "cleanup",
+            Some(Prerequisite::Rules) => "rule",
             None if is_cleanup => "cleanup",
             None => "turn",
         };

@@ -51,6 +51,7 @@ async fn review_one(
             let progress = cleanup_progress(sql, &[turn.task], false).await?;
             job.review_turn_wait(turn, &progress, now);
         }
+        Prerequisite::Rules => job.stop_waiting(now),
     }
     Ok(())
 }

@@ -3,7 +3,7 @@
 //! The store calls these methods before it applies an event to such a job. That event then queues
 //! the job if the prerequisite is met, and copies the changes to the task's record.
 
-use super::{Job, JobSubject};
+use super::{Job, JobSubject, QueuePlacement};
 use crate::base::ids::TaskId;
 use crate::base::time::Timestamp;
 use crate::tasks::cleanups::stopping::{RunningWork, StopProgress, early_start_warning};
@@ -27,6 +27,12 @@ impl Job {
             .prerequisite
             .as_deref()
             .filter(|_| is_delayed)
+    }
+
+    /// Returns whether the job had a prerequisite before this batch began.
+    #[must_use]
+    pub fn had_prerequisite(&self) -> bool {
+        matches!(&self.placement, QueuePlacement::Stored(entry) if entry.state.waits.prerequisite.is_some())
     }
 
     /// Reviews the prerequisite of a cleanup. `work` is what may still be running of the ended task.
@@ -98,7 +104,7 @@ impl Job {
         self.state.phase = JobPhase::Delayed(now.plus_ms(interval_ms));
     }
 
-    fn stop_waiting(&mut self, now: Timestamp) {
+    pub fn stop_waiting(&mut self, now: Timestamp) {
         self.state.waits.prerequisite = None;
 
         // The task may also have a delay of its own, which has not passed yet.
