@@ -11,6 +11,8 @@ import { until } from "../harness/server.mjs";
 import { CERTAIN_LOSS, NO_LOSS, POSSIBLE_LOSS, RESTORED, startWithClaimedTask } from "./lib/own-postgres.mjs";
 
 const run = promisify(execFile);
+/** If no node has survived a failover, only the worker can vouch for its claim. */
+const AS_WITNESS = { seen: {} };
 
 /** Replaces the running server with one that starts from a base backup, with this signal file and these settings. */
 async function startFromBackup(postgres, signalFile, settings, afterBackup = () => {}) {
@@ -47,7 +49,7 @@ test("a claim survives a failover to a standby that restarts after its promotion
   await postgres.launch();
   await server.startAgain();
 
-  assert.equal((await renewClaim()).status, 200);
+  assert.equal((await renewClaim(AS_WITNESS)).status, 200);
   assert.doesNotMatch(server.logs, RESTORED);
 });
 
@@ -63,7 +65,7 @@ test("a claim survives a failover to a standby that started after its primary ha
   await postgres.query("SELECT pg_promote()");
   await server.startAgain();
 
-  assert.equal((await renewClaim()).status, 200);
+  assert.equal((await renewClaim(AS_WITNESS)).status, 200);
   assert.doesNotMatch(server.logs, RESTORED);
 });
 
@@ -73,7 +75,7 @@ test("a claim survives a switchover to a standby that has just restarted", async
   await switchover(postgres, network);
   await server.startAgain();
 
-  assert.equal((await renewClaim()).status, 200);
+  assert.equal((await renewClaim(AS_WITNESS)).status, 200);
   assert.doesNotMatch(server.logs, RESTORED);
 });
 
@@ -122,13 +124,14 @@ test("a recovery to a target revokes claims, even after a restart of PostgreSQL"
   assert.match(server.logs, RESTORED);
 });
 
-test("the node warns of a possible loss if a restart has removed all evidence of a recovery", async (t) => {
-  const { postgres, server, renewClaim } = await startWithClaimedTask(t);
+test("a claim is held as a possible loss if a restart has removed all evidence of a recovery", async (t) => {
+  const { postgres, server, fleet, task, renewClaim } = await startWithClaimedTask(t);
   await server.kill();
   await recoverFromBackup(postgres);
   await restart(postgres);
   await server.startAgain();
 
-  assert.equal((await renewClaim()).status, 200);
+  assert.equal((await renewClaim()).error?.code, "CLAIM_LOST");
+  assert.equal((await fleet.show(task)).hold.reason, "possible_loss");
   assert.match(server.logs, POSSIBLE_LOSS);
 });

@@ -121,8 +121,11 @@ impl WebhookEvent {
 
         // A task becomes runnable when its wait ends (`Woken`), or when its owner's limits allow it
         // to start (`AllowedByRules`). A conversation turn (the task for one chat message) also
-        // becomes runnable when the turns before it have ended, and a task with a prerequisite when that is met.
-        let was_blocked = task.conversation_if_turn().is_some() || job.had_prerequisite();
+        // becomes runnable when the turns before it have ended. So does a task whose prerequisite is
+        // met, or whose hold is released.
+        let was_blocked = task.conversation_if_turn().is_some()
+            || job.had_prerequisite()
+            || job.effects.contains(&JobEffect::HoldReleased);
         let becomes_runnable = |effect: &JobEffect| {
             matches!(effect, JobEffect::Woken | JobEffect::AllowedByRules)
                 || *effect == JobEffect::BecameAvailable && was_blocked

@@ -48,12 +48,12 @@ export async function startWithClaimedTask(t, { hasSparePort = false, isPooled =
   const worker = await fleet.agent();
   const task = await fleet.give();
   const { attempt } = await fleet.ok(worker, `POST /${task.id}/claim`, { lease_ms: 600_000 });
-  const renewClaim = () => fleet.ask(worker, `POST /${task.id}/renew`, { attempt });
+  const renewClaim = (more) => fleet.ask(worker, `POST /${task.id}/renew`, { attempt, ...more });
   const sendMessage = () => {
     const body = { to_agent_id: worker.id, type: "note", payload: {} };
     return server.request("POST", "/api/v1/messages", { key: fleet.client.key, body });
   };
-  return { postgres, network, url, server, fleet, renewClaim, sendMessage };
+  return { postgres, network, url, server, fleet, task, renewClaim, sendMessage };
 }
 
 /** The value of the node's gauge for a `certain` or a `possible` loss of commits. */
