@@ -130,6 +130,34 @@ describe("the check of parked tasks", { concurrency: 2, timeout: 300_000 }, () =
       assert.deepEqual(ends, Object.fromEntries(ending.map(({ name, ends = "completed" }) => [name, ends])));
     });
 
+    test(`${language}: it says whether new code would continue a held task`, async (t) => {
+      const project = await open(t, language);
+      const old = await project.worker({ slots: 1 });
+      const task = await project.submit([
+        ["byRelease", [step("charge")], [step("pay")]],
+        ["receive", "go"],
+      ]);
+      await project.parked(task);
+      await old.kill("SIGTERM");
+      await project.worker({ env: { RELEASE: "new" } });
+      await task.notify("go");
+      await until("the task is held", async () => (await project.record(task)).hold);
+
+      const settings = JSON.stringify({ capability: "script", slots: 1, drainMs: 0 });
+      for (const [RELEASE, verdict] of [
+        ["new", "diverges"],
+        [undefined, "ok"],
+      ]) {
+        const check = project.start([...command, program, "--json", "--", settings], { RELEASE });
+        await check.ended;
+        assert.deepEqual(
+          JSON.parse(check.out).tasks.map((found) => found.verdict),
+          [verdict],
+          check.out,
+        );
+      }
+    });
+
     test(`${language}: it takes a worker's file in its usual forms, and says what it could not check`, async (t) => {
       const project = await open(t, language);
       await project.worker({ slots: 1, version: 1 });

@@ -55,7 +55,11 @@ describe("held tasks", () => {
     const webhook = { url: receiver.url, events: ["task.failed"] };
     await world.server.ok("POST", "/api/v1/webhooks", { key: buyer.client.key, body: webhook });
     const [agent, line] = [await seller.agent(), await buyer.line(buyer.client)];
-    const task = await buyer.give({ capability: seller.capability, provider_agent_id: agent.id, deadline_ms: DEADLINE_MS });
+    const task = await buyer.give({
+      capability: seller.capability,
+      provider_agent_id: agent.id,
+      deadline_ms: DEADLINE_MS,
+    });
     await holdClaimed(seller, agent, await claimAs(seller, agent, "old"));
 
     const hasAlert = async ({ owner }) =>
