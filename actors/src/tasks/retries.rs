@@ -20,10 +20,11 @@ use muster_protocol::base::idempotency::hash;
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::conversations::conversation::{FollowingTurns, NewTurn};
 use muster_protocol::conversations::request::{TurnBusyPolicy, TurnInput};
+use muster_protocol::tasks::finish_requests::CancelRequest;
 use muster_protocol::tasks::record::budget::{BUDGET_SPENT, Budget};
-use muster_protocol::tasks::record::hold::Hold;
 use muster_protocol::tasks::record::links::TaskLinks;
 use muster_protocol::tasks::record::payment::{Payment, RequestHash};
+use muster_protocol::tasks::record::prerequisite::Prerequisite;
 use muster_protocol::tasks::record::queue_record::QueueRecord;
 use muster_protocol::tasks::record::{
     NOBODY, Task, TaskReader, TaskStatus, error_type, underlying_error,
@@ -32,7 +33,8 @@ use muster_protocol::tasks::steps::retry::RetryRequest;
 
 use super::access::{TaskAccess, TaskInspector};
 use super::admission::TaskAdmission;
-use super::continuation::TaskContinuation;
+use super::cancellation::TaskCancellation;
+use super::continuation::{EarlierWork, TaskContinuation};
 use super::factory::{CreatedTask, TaskFactory};
 use super::retry_checks::RetryChecks;
 use super::submitter::Submitter;
@@ -57,6 +59,7 @@ pub struct TaskRetries {
     pub(crate) submitter: Arc<Submitter>,
     pub(crate) checks: Arc<RetryChecks>,
     pub(crate) access: Arc<TaskAccess>,
+    pub(crate) cancellation: Arc<TaskCancellation>,
 }
 
 impl TaskRetries {
@@ -71,7 +74,7 @@ impl TaskRetries {
     /// `inspector` is whoever asks for the retry. Only somebody who may see the steps can choose one.
     ///
     /// # Errors
-    /// Fails if the task is neither failed nor cancelled, if `from` does not match the task's
+    /// Fails if the task is not failed, cancelled or held, if `from` does not match the task's
     /// steps, if another retry of the same work is open, or for the same reasons as `Submitter::create`.
     pub async fn retry(
         &self,
@@ -81,6 +84,9 @@ impl TaskRetries {
         request: &RetryRequest,
         key: Option<RequestHash>,
     ) -> Result<CreatedTask, Refusal> {
+        if original.current_hold().is_some() {
+            return Box::pin(self.retry_held(client, inspector, original, request, key)).await;
+        }
         if !may_be_retried(&original) {
             return Err(Refusal::wrong_status(
                 ErrorCode::TaskNotActive,
@@ -142,6 +148,52 @@ impl TaskRetries {
         })
     }
 
+    /// Cancels a held task, and retries it. The request is checked first as far as possible, so that
+    /// a mistake in it leaves the task held.
+    async fn retry_held(
+        &self,
+        client: &Agent,
+        inspector: TaskInspector,
+        held: Task,
+        request: &RetryRequest,
+        key: Option<RequestHash>,
+    ) -> Result<CreatedTask, Refusal> {
+        if request.from.is_none() {
+            let message = "is required, because the task is held. Wait until it continues, release it, or set \
+                `from` to cancel it and run it again from that step";
+            return Err(Refusal::field(ErrorCode::InvalidPayload, "from", message));
+        }
+        if let Some(parent) = held.parent()
+            && self.checks.is_open(parent).await?
+        {
+            let message = "a held child cannot be retried, because its cancellation would fail its parent. \
+                Release the child, or cancel the parent and retry that";
+            return Err(Refusal::with_message(ErrorCode::TaskNotActive, message));
+        }
+
+        self.checks.check_task(&held).await?;
+        if self.access.may_see_work(&held, inspector).await? {
+            self.continuation
+                .load(&held)
+                .await?
+                .check_retry_after_cancellation(request)?;
+        } else {
+            request.for_hidden_steps()?;
+        }
+
+        let cancelling = self
+            .cancellation
+            .cancel_authorized(None, &held, CancelRequest::default());
+        let cancelled = Box::pin(cancelling).await?;
+        let original = self.context.store.task(cancelled.id).await?;
+        let retry = Box::pin(self.retry_from(client, inspector, original, request, key)).await;
+        retry.map_err(|mut refusal| {
+            let cause = refusal.message_or_default().trim_end_matches('.');
+            refusal.message = Some(format!("{cause}. The held task has been cancelled"));
+            refusal
+        })
+    }
+
     /// Creates a retry whose request has a `from`.
     async fn retry_from(
         &self,
@@ -193,8 +245,9 @@ impl TaskRetries {
             QueueRecord::for_named_provider(original.provider, original.created_at, None)
         });
         Box::pin(self.checks.check_task(&original)).await?;
+        let earlier = Box::pin(self.continuation.load(&original)).await?;
         if request.from.is_none() {
-            Box::pin(self.check_can_continue(&original)).await?;
+            Box::pin(self.check_can_continue(&earlier)).await?;
         }
         let parent = self.checks.parent_to_join(&original).await?;
         // A child or a cleanup may have its own client as its provider. `load_optional_provider`
@@ -263,9 +316,13 @@ impl TaskRetries {
         }
 
         let (mut submission, copied_bytes) =
-            self.continuation.prepare(task, &original, request).await?;
+            self.continuation.prepare(task, &earlier, request).await?;
         submission.is_requested_retry = true;
-        if let Some(failure) = submission.task.hold().and_then(Hold::undo_failure) {
+        if let Some(failure) = submission
+            .task
+            .prerequisite()
+            .and_then(Prerequisite::undo_failure)
+        {
             let message = format!("is required for this retry, because {failure}");
             return Err(Refusal::field(ErrorCode::InvalidPayload, "from", message));
         }
@@ -297,9 +354,9 @@ impl TaskRetries {
         })
     }
 
-    /// Rejects a retry without `from` that would skip or repeat work of `original`.
-    async fn check_can_continue(&self, original: &Task) -> Result<(), Refusal> {
-        let Some(obstacle) = self.continuation.obstacle_to_continuing(original).await? else {
+    /// Rejects a retry without `from` that would skip or repeat some of the `earlier` work.
+    async fn check_can_continue(&self, earlier: &EarlierWork<'_>) -> Result<(), Refusal> {
+        let Some(obstacle) = self.continuation.obstacle_to_continuing(earlier).await? else {
             return Ok(());
         };
 

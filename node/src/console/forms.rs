@@ -167,6 +167,9 @@ async fn apply_change(
             ));
         }
         ["schedules", id, verb] => Box::pin(change_schedule(app, administrator, id, verb)).await?,
+        ["tasks", id, "release"] => {
+            Box::pin(actions::release_task(app, administrator, Id(path_id(id)?))).await?;
+        }
         ["tasks", id, "retry"] => {
             let from = form
                 .field("from")
@@ -481,7 +484,9 @@ async fn change_account(
 
             // Report an error if no end user has this name. Otherwise a mistyped name would look
             // like a successful deletion.
-            let erased = erasure::remove_external_client(app.clone(), caller, Id(name)).await?;
+            let params = extract::Params(erasure::EndUserErasureParams::default());
+            let erased =
+                erasure::remove_external_client(app.clone(), caller, Id(name), params).await?;
             if erased.data()["found"] == false {
                 let not_found =
                     "This agent has no data for that end user. Check the spelling of the name.";

@@ -11,6 +11,7 @@
 //!
 //! # Layout
 //! * [`undos`] registers a cleanup that reverses one step.
+//! * [`tree`] adds the undos of completed descendants to the cleanups of an unsuccessful task.
 //! * [`stopping`] decides when the original task's code has stopped, so that its cleanups may start.
 //! * [`progress`] tells readers and retries how the cleanups are doing.
 
@@ -18,6 +19,7 @@ pub mod progress;
 pub mod stopping;
 #[cfg(test)]
 mod tests;
+pub mod tree;
 pub mod undos;
 
 use std::collections::HashMap;
@@ -26,6 +28,7 @@ use serde::{Deserialize, Serialize};
 
 use super::position::{owner_of, owner_of_client};
 use super::record::cleanup::{CleanupOf, UndoneStep};
+use super::record::key_seed::derive_key_seed;
 use super::record::last_worker::LastWorker;
 use super::record::options::invalid_field;
 use super::record::policy::DEADLINE_MS_DEFAULT;
@@ -220,6 +223,14 @@ pub struct PendingCleanup {
     pub undoes: Option<UndoneStep>,
 }
 
+impl PendingCleanup {
+    /// Returns approximately how many bytes the cleanup needs in the store.
+    #[must_use]
+    pub fn bytes(&self) -> usize {
+        OVERHEAD_BYTES + self.input.as_bytes().len()
+    }
+}
+
 /// A worker's change to the cleanups of its task. Repeating a change has no effect.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CleanupChange {
@@ -257,7 +268,7 @@ impl CleanupChange {
     #[must_use]
     pub fn bytes(&self) -> usize {
         if let Self::Defer(cleanup) = self {
-            OVERHEAD_BYTES + cleanup.input.as_bytes().len()
+            cleanup.bytes()
         } else {
             0
         }
@@ -266,7 +277,7 @@ impl CleanupChange {
     pub fn check(&self, stored: CleanupTotals) -> Result<(), Refusal> {
         let limit = match self {
             Self::Defer(_) if stored.pending >= PENDING_MAX => {
-                format!("{PENDING_MAX} pending cleanups")
+                format!("{PENDING_MAX} pending cleanups and undos")
             }
             _ if stored.exists => return Ok(()),
             Self::Withdraw { .. } => return Err(unknown_cleanup()),
@@ -287,7 +298,8 @@ impl CleanupChange {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, utoipa::ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum CleanupStatus {
-    /// The task that registered the cleanup has not ended yet.
+    /// The task that registered the cleanup has not ended yet. An undo also stays pending after its task has completed,
+    /// while an ancestor can still fail.
     Pending,
     Withdrawn,
     Submitted,
@@ -354,6 +366,13 @@ pub fn build_cleanup_tasks(
         worker.sticky_ms.get_or_insert(STICKY_MS_DEFAULT);
     }
 
+    // A task that has ended before its release may in truth have completed, or been cleaned up.
+    let hold = ended_task
+        .queue
+        .as_ref()
+        .and_then(|record| record.waits.task_hold.as_ref());
+    let hold_cause = hold.and_then(|hold| hold.cause.clone());
+
     let mut newest_task_by_owner = HashMap::new();
     let mut tasks = Vec::new();
     for (cleanup, owner) in pending {
@@ -403,13 +422,15 @@ pub fn build_cleanup_tasks(
             ..TaskRequest::default()
         };
 
-        tasks.push((
-            cleanup.id,
-            Task {
-                queue: Some(record),
-                ..request.into_task(id, cleanup.agent, owner, now)
-            },
-        ));
+        let mut task = Task {
+            queue: Some(record),
+            ..request.into_task(id, cleanup.agent, owner, now)
+        };
+        task.set_key_seed(derive_key_seed(ended_task.key_seed(), &cleanup.id));
+        if let Some(cause) = &hold_cause {
+            task.hold_from_start(cause.clone());
+        }
+        tasks.push((cleanup.id, task));
     }
 
     tasks

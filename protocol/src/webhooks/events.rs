@@ -69,7 +69,8 @@ impl WebhookEvent {
     /// Returns the events for the changes that were just made to a job (a task's entry in a queue).
     #[must_use]
     pub fn for_job(job: &Job) -> Vec<Self> {
-        let Some(task) = job.task() else {
+        // The child's own event reports the question of a question turn.
+        let Some(task) = job.task().filter(|_| !job.state.waits.is_question_turn) else {
             return Vec::new();
         };
 
@@ -120,12 +121,17 @@ impl WebhookEvent {
 
         // A task becomes runnable when its wait ends (`Woken`), or when its owner's limits allow it
         // to start (`AllowedByRules`). A conversation turn (the task for one chat message) also
-        // becomes runnable when the turns before it have ended.
+        // becomes runnable when the turns before it have ended. So does a task whose prerequisite is
+        // met, or whose hold is released.
+        let was_blocked = task.conversation_if_turn().is_some()
+            || job.had_prerequisite()
+            || job.effects.contains(&JobEffect::HoldReleased);
         let becomes_runnable = |effect: &JobEffect| {
             matches!(effect, JobEffect::Woken | JobEffect::AllowedByRules)
-                || *effect == JobEffect::BecameAvailable && task.conversation_if_turn().is_some()
+                || *effect == JobEffect::BecameAvailable && was_blocked
         };
-        if job.state.policy.has_named_provider && job.effects.iter().any(becomes_runnable) {
+        let may_start = job.state.policy.has_named_provider && !job.is_blocked_by_rule();
+        if may_start && job.effects.iter().any(becomes_runnable) {
             let created =
                 Self::for_task_event_kinds(task, vec![WebhookEventKind::TaskCreated]).pop();
             events.extend(created.map(|event| Self {

@@ -42,6 +42,11 @@ fn entry_of(
         .1
 }
 
+fn end_turn(conversation: &mut Conversation, turn: TaskId) -> Option<TaskId> {
+    let next = conversation.end_turn(turn, false, Timestamp::default());
+    next.map(|(next_turn, _)| next_turn)
+}
+
 #[test]
 fn a_name_has_1_to_128_safe_characters_and_no_leading_dot() {
     let owner = ConversationOwner {
@@ -101,26 +106,26 @@ fn a_turn_behind_an_open_one_cannot_be_claimed_before_it_begins() {
             .is_err()
     );
 
-    assert_eq!(conversation.end_turn(id(1)), Some(id(2)));
+    assert_eq!(end_turn(&mut conversation, id(1)), Some(id(2)));
     apply(&mut second, JobEvent::Signal(Signal::PredecessorsEnded));
     apply(&mut second, JobEvent::Claim(WORKER, None));
     assert_eq!(second.state.status(), TaskStatus::InProgress);
 }
 
 #[test]
-fn the_end_of_a_held_turn_lets_no_other_begin() {
+fn the_end_of_a_waiting_turn_lets_no_other_begin() {
     let mut conversation = with_open(3);
-    assert_eq!(conversation.end_turn(id(2)), None);
-    assert_eq!(conversation.end_turn(id(1)), Some(id(3)));
-    assert_eq!(conversation.end_turn(id(1)), None, "a repeated end");
-    assert_eq!(conversation.end_turn(id(3)), None);
+    assert_eq!(end_turn(&mut conversation, id(2)), None);
+    assert_eq!(end_turn(&mut conversation, id(1)), Some(id(3)));
+    assert_eq!(end_turn(&mut conversation, id(1)), None, "a repeated end");
+    assert_eq!(end_turn(&mut conversation, id(3)), None);
     assert_eq!(conversation.open_turns, []);
 }
 
 #[test]
 fn without_open_turns_every_policy_admits_a_turn_and_supersedes_none() {
     let mut conversation = with_open(1);
-    conversation.end_turn(id(1));
+    end_turn(&mut conversation, id(1));
     for if_busy in [
         TurnBusyPolicy::Queue,
         TurnBusyPolicy::Interrupt,
@@ -171,7 +176,10 @@ fn an_instruction_supersedes_no_turn_and_gives_no_title() {
 fn queue_supersedes_the_running_turn_only_if_that_waits_for_the_person() {
     let conversation = with_open(2);
     let signals = admit(&conversation, TurnBusyPolicy::Queue, conversation.head).unwrap();
-    assert_eq!(signals, [(id(1), Signal::CancelIfAsking(superseded()))]);
+    assert_eq!(
+        signals,
+        [(id(1), Signal::CancelIfAskingOrHeld(superseded()))]
+    );
     for (questions, status) in [
         (
             json!([{ "id": "q", "kind": "input" }]),
@@ -338,8 +346,8 @@ fn the_head_moves_only_to_a_turn_of_this_conversation_while_none_is_open() {
     );
     assert_eq!(conversation, before);
 
-    conversation.end_turn(id(1));
-    conversation.end_turn(id(2));
+    end_turn(&mut conversation, id(1));
+    end_turn(&mut conversation, id(2));
     conversation.patch(&patch, Some(&first), now).unwrap();
     assert_eq!(conversation.head, Some(first.position));
 }
@@ -415,14 +423,14 @@ proptest! {
 
     /// A step adds a turn, or ends the open turn at the given place.
     #[test]
-    fn only_the_oldest_open_turn_is_ever_not_held(steps in vec(proptest::option::of(0..4_usize), 0..30)) {
+    fn only_the_oldest_open_turn_is_ever_unblocked(steps in vec(proptest::option::of(0..4_usize), 0..30)) {
         let mut conversation = empty_conversation();
         let mut open: Vec<Job> = Vec::new();
         for (number, step) in (1..).zip(steps) {
             match step.filter(|place| *place < open.len()) {
                 None => open.push(append(&mut conversation, task(number))),
                 Some(place) => {
-                    if let Some(next) = conversation.end_turn(open.remove(place).id) {
+                    if let Some(next) = end_turn(&mut conversation, open.remove(place).id) {
                         apply(open.iter_mut().find(|job| job.id == next).unwrap(), JobEvent::Signal(Signal::PredecessorsEnded));
                     }
                 }

@@ -31,6 +31,7 @@ use crate::tasks::cleanups::CleanupChange;
 use crate::tasks::events::event::{AwaitedEvents, NewEvent};
 use crate::tasks::record::amounts::MeterAmounts;
 use crate::tasks::record::budget::{BudgetIncreaseRequest, RuleIncreaseRequest};
+use crate::tasks::record::prerequisite::Prerequisite;
 use crate::tasks::record::private_error::PrivateError;
 use crate::tasks::record::progress::Percent;
 use crate::tasks::record::questions::{
@@ -94,6 +95,8 @@ pub enum WorkerAction {
         error: Json,
         /// What the worker's side may read. The server adds this before the action is applied.
         divergence: Option<Box<Divergence>>,
+        /// Whether the task's client has another owner than the worker. The server sets this too.
+        is_from_seller: bool,
     },
     /// Reports that the worker passed the job to a host process, and then lost that host. The
     /// worker itself is still alive.
@@ -172,9 +175,9 @@ pub enum Signal {
     /// Like `Cancel`, but sent because an ancestor has failed. The cancelled task still accepts
     /// external events, because a retry of the ancestor will continue this task.
     Orphan(Json),
-    /// Like `Cancel`, but applies only if the task has open questions, and the end user is allowed
-    /// to answer all of those questions.
-    CancelIfAsking(Json),
+    /// Like `Cancel`, but applies only if the task is held, or has open questions that the end user
+    /// is all allowed to answer.
+    CancelIfAskingOrHeld(Json),
     /// Cancels a conversation turn (a task that answers one message), because a new turn interrupts
     /// it. A turn ignores this signal if it is still waiting to start and was created by the
     /// application's backend or by another task. Otherwise, a turn such as a scheduled reminder
@@ -183,8 +186,8 @@ pub enum Signal {
     /// The task was waiting for earlier tasks to end, and may now start. A turn waits for the
     /// earlier turns of its conversation, and a cleanup waits for the previous cleanup.
     PredecessorsEnded,
-    /// The cleanup ahead of this one was cancelled. Both are cleanups of the task with this id.
-    CleanupAheadCancelled(TaskId),
+    /// Like `PredecessorsEnded`, but the task must first wait for this prerequisite.
+    AwaitPrerequisite(Box<Prerequisite>),
     /// This child has ended. The flag says whether it completed successfully.
     ChildEnded(TaskId, bool),
     /// The client has sent a steering message, which another transaction has already stored.
@@ -242,7 +245,10 @@ pub enum Signal {
 impl WorkerAction {
     /// Makes a seller's failure also store the whole error for the seller's side.
     #[must_use]
-    pub fn with_private_error(self, error: PrivateError) -> Self {
+    pub fn with_private_error(mut self, error: PrivateError) -> Self {
+        if let Self::Diverge { is_from_seller, .. } = &mut self {
+            *is_from_seller = true;
+        }
         Self::Wait(Box::new(WaitRequest {
             worker_owner: error.seller.owner,
             private_error: Some(Box::new(error)),
@@ -377,6 +383,8 @@ pub enum JobEvent {
         /// Whether the client has asked to discard the task's progress.
         starts_over: bool,
     },
+    /// A person lets the held task continue.
+    ReleaseHold,
     /// The client has sent the input that the worker was waiting for.
     InputProvided,
     /// The client accepts the result.
@@ -548,6 +556,7 @@ pub enum JobEffect {
     KeeperDismissed(Keeper, ClaimEndReason),
     /// The task is now held.
     Held,
+    HoldReleased,
     /// This agent lost or released the job. Muster counts these incidents, called strikes, for each
     /// agent.
     Strike(AgentId),

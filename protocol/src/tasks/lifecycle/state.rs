@@ -15,12 +15,13 @@ use super::era::EraEntry;
 use super::event::{ClaimEndReason, JobEvent, WorkerAction, WorkerIdentity};
 use super::processes::TaskProcesses;
 use super::suspects::{WorkerLoad, suspect_limit_after_loss};
-use crate::base::ids::{AgentId, MessageId, TaskId};
+use crate::base::ids::{AgentId, MessageId, TaskId, UserId};
 use crate::base::json::{Json, is_default};
 use crate::base::time::Timestamp;
 use crate::tasks::record::TaskStatus;
 use crate::tasks::record::policy::JobPolicy;
 use crate::tasks::record::queue_record::{Lane, SenderSettings};
+use crate::tasks::record::task_hold::TaskHold;
 use crate::tasks::record::waits::TaskWaits;
 
 /// After a restore from a backup, or a database failover that may have lost commits, attempt
@@ -47,6 +48,9 @@ pub enum JobPhase {
     /// lane).
     #[serde(rename = "limited")]
     BlockedByRule(Lane),
+    /// The task would be `Queued`, but is held until somebody releases it. Such a hold leaves the
+    /// other phases as they are, and only stops their timeouts.
+    Unreleased,
     /// The task has completed. The provider will be paid at the given time, or sooner if the client
     /// accepts the result.
     InReview(Timestamp),
@@ -225,6 +229,13 @@ pub struct JobState {
     /// tag form a group, and the groups take turns in the queue.
     #[serde(default, skip_serializing_if = "is_default")]
     pub fair_tag: Option<String>,
+    /// The owner of the worker, if it is not the client's owner. Its rules apply to the job too.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub seller: Option<UserId>,
+    /// Whether the rules count the job as running although it has no claim. See
+    /// [`JobPolicy::may_run_unclaimed`].
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub has_rule_slot: bool,
     /// When the store was last restored while this job was open.
     #[serde(default, skip_serializing_if = "is_default")]
     pub restored_at: Option<Timestamp>,
@@ -266,6 +277,8 @@ impl JobState {
             reports_stops: None,
             completed_steps: None,
             fair_tag: None,
+            seller: None,
+            has_rule_slot: false,
             restored_at: None,
             attempt_floor: 0,
             era: None,
@@ -280,6 +293,7 @@ impl JobState {
             | JobPhase::Queued
             | JobPhase::BehindEarlierTask(_)
             | JobPhase::Parked
+            | JobPhase::Unreleased
             | JobPhase::BlockedByRule(_) => TaskStatus::Pending,
             JobPhase::Claimed => TaskStatus::InProgress,
             JobPhase::InReview(_) | JobPhase::Disputed => TaskStatus::Completed,
@@ -297,6 +311,12 @@ impl JobState {
         }
     }
 
+    #[must_use]
+    pub fn current_hold(&self) -> Option<&TaskHold> {
+        let hold = self.waits.task_hold.as_deref()?;
+        hold.applies_at(self.status()).then_some(hold)
+    }
+
     /// Returns whether the current attempt is the task's first. Its number is not always 1, because
     /// a restore from a backup skips attempt numbers.
     #[must_use]
@@ -310,13 +330,19 @@ impl JobState {
         self.attempt < self.attempt_floor
     }
 
+    /// Returns whether the job's provider has begun it without a socket. Such a provider may not use
+    /// claims, so Muster can neither stop it nor make it start again.
+    pub(super) fn is_run_without_claim(&self) -> bool {
+        self.policy.has_named_provider && self.claim.is_some_and(|claim| claim.socket.is_none())
+    }
+
     pub(super) const fn is_claimable(&self) -> bool {
         matches!(self.phase, JobPhase::Queued | JobPhase::BlockedByRule(_))
     }
 
     /// Returns whether the job still has to be checked for commits that a database failover has
     /// lost. The job's era is *settled* once the claim from before the failover has been verified
-    /// or replaced, or the task has received a warning.
+    /// or replaced, or the task has been held.
     pub(super) fn has_unsettled_era(&self) -> bool {
         self.era.is_some_and(|entry| !entry.is_settled)
     }
@@ -430,9 +456,12 @@ impl JobState {
     /// Returns when the next timeout is due.
     #[must_use]
     pub fn due_at(&self) -> Option<Timestamp> {
+        let cancelled_at = self.cancellation.as_ref().map(|(at, _)| *at);
         let phase_due_at = match self.phase {
             JobPhase::InReview(until) => return Some(until),
             JobPhase::Disputed | JobPhase::Ended(_) => return None,
+            _ if self.waits.needs_release() => return cancelled_at,
+            JobPhase::Unreleased => None,
             JobPhase::Delayed(until) => Some(until),
             JobPhase::Queued | JobPhase::BlockedByRule(_) | JobPhase::Claimed => {
                 self.lease_expires_at()
@@ -441,7 +470,6 @@ impl JobState {
         };
 
         let budget_due_at = self.waits.budget.due_at();
-        let cancelled_at = self.cancellation.as_ref().map(|(at, _)| *at);
         [
             phase_due_at,
             self.deadline_at(),

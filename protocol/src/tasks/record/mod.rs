@@ -3,38 +3,36 @@
 //!
 //! # Layout
 //! * [`Task`] is the record, [`TaskRequest`] creates a task, and [`TaskView`] is what clients see.
-//! * [`queue_record`], [`policy`], [`links`], [`waits`] and [`hold`] define the data that only a
-//!   queued task has.
+//! * [`queue_record`], [`policy`], [`links`], [`waits`], [`prerequisite`] and [`task_hold`] define the
+//!   data that only a queued task has.
 //! * [`tags`], [`dispute`], [`questions`], [`budget`], [`amounts`], [`payment`], [`post_chain`], [`sender`],
 //!   [`progress`] and [`warnings`] define the other values in the record.
 //! * [`Side`] names one owner's part in a task, and [`private_error`] keeps a seller's whole error.
 
 pub mod amounts;
 mod answer_values;
+pub mod app_options;
 pub mod budget;
 pub mod charges;
 pub mod cleanup;
 pub mod dispute;
 mod errors;
-mod held_task;
-pub mod hold;
 pub mod hold_view;
 mod inherited_budget;
 pub mod key_seed;
 pub mod last_worker;
 pub mod links;
 pub(crate) mod options;
-mod overdue;
 pub mod payment;
 pub mod policy;
 pub mod post_chain;
+pub mod prerequisite;
 pub mod private_error;
 pub mod progress;
 mod purchases;
 pub mod questions;
 pub mod queue_record;
 mod request;
-pub mod restore_warnings;
 mod retry;
 pub mod sender;
 mod side;
@@ -44,6 +42,7 @@ mod task;
 pub mod task_hold;
 mod task_message;
 mod task_outcome;
+mod task_prerequisite;
 mod task_sides;
 mod timeline;
 pub mod tool_lease;
@@ -52,7 +51,7 @@ mod view;
 pub mod waits;
 pub mod warnings;
 
-pub use self::errors::{error_reason, error_type, underlying_error};
+pub use self::errors::{HANDLER_RESTARTED, error_reason, error_type, underlying_error};
 pub use self::request::TaskRequest;
 pub use self::side::{Side, TaskReader};
 pub use self::status::{TaskAction, TaskStatus};

@@ -46,9 +46,11 @@ impl QueueRecord {
             is_follow_up: self.is_follow_up,
             backend_tags: self.backend_tags.clone(),
             steering_limits: self.steering_limits.clone(),
+            app_options: self.app_options.clone(),
             agreement: self.agreement,
             handoff: None,
             trigger: self.trigger,
+            restart_reason: None,
             charges: self.charges.map(|_| Charges::default()),
             refunded: Amount::ZERO,
             disputes_allowed_by: None,
@@ -97,7 +99,6 @@ impl QueueRecord {
         let old_record = old.queue.as_deref();
         self.retry_of = Some(old.id);
         self.first_task = old.first_task().or(Some(old.id));
-        self.key_seed = (!has_retry_point).then(|| old.key_seed());
         self.inherit_paid_limit(old);
         // A step can register a cleanup, which is a task that runs after the step's own task has
         // ended. So the retry inherits cleanups only if it inherits steps.

@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 
 use super::TaskStatus;
 use super::budget::BudgetState;
-use super::hold::Hold;
+use super::prerequisite::Prerequisite;
 use super::questions::{QuestionKind, Respondent, TaskAnswer, TaskQuestion, invalid_item};
 use super::side::Side;
 use super::task_hold::TaskHold;
@@ -112,6 +112,12 @@ pub struct TaskWaits {
     /// Whether the task or a descendant has ever asked a question that only the owner may answer.
     #[serde(skip_serializing_if = "is_default")]
     pub(crate) has_asked_owner: bool,
+    /// Whether this turn only shows the questions of a background child, and needs no worker.
+    #[serde(skip_serializing_if = "is_default")]
+    pub is_question_turn: bool,
+    /// The newest such turn that shows this task's questions.
+    #[serde(skip_serializing_if = "is_default")]
+    pub question_turn: Option<TaskId>,
     /// The side of the worker that last asked a question with `to: "provider"`.
     #[serde(skip_serializing_if = "is_default")]
     pub asked_provider: Option<Side>,
@@ -139,14 +145,15 @@ pub struct TaskWaits {
     #[serde(skip_serializing_if = "is_default")]
     #[serde(rename = "first")]
     pub(crate) wait_for_any: Option<WaitForAny>,
-    /// Whether no worker may run the task now, because it is parked, or waits for an earlier task
-    /// or for a rule.
+    /// Whether no worker may run the task now, because it is parked, or waits for an earlier task,
+    /// a rule or a release.
     #[serde(rename = "is_withheld")]
     pub is_blocked: bool,
     /// The earlier work that must be over before the task first starts.
     #[serde(skip_serializing_if = "is_default")]
-    pub hold: Option<Box<Hold>>,
-    /// Set from when the task is held until a worker has continued it.
+    #[serde(rename = "hold")]
+    pub prerequisite: Option<Box<Prerequisite>>,
+    /// Set from when the task is held until a worker has continued it, or somebody has released it.
     #[serde(skip_serializing_if = "is_default")]
     pub task_hold: Option<Box<TaskHold>>,
     /// The name of the rule (an owner's limit, such as on concurrency) that has delayed the task.
@@ -267,6 +274,14 @@ impl TaskWaits {
         self.expires_at().is_some()
     }
 
+    /// Returns whether the task is held until somebody releases it.
+    #[must_use]
+    pub fn needs_release(&self) -> bool {
+        self.task_hold
+            .as_ref()
+            .is_some_and(|hold| hold.needs_release())
+    }
+
     /// Returns the name of the rule that is keeping the task from starting.
     #[must_use]
     pub fn blocking_rule(&self) -> Option<&str> {
@@ -293,21 +308,27 @@ impl TaskWaits {
     }
 
     /// Returns [`Self::waiting_for`] as text for operators. A task that waits for an earlier turn
-    /// of its conversation gets the reason `turn`, and a held task gets `steps` or `cleanup`.
+    /// of its conversation gets the reason `turn`, and a prerequisite or a cleanup gives `steps` or `cleanup`.
     #[must_use]
-    pub fn reasons(&self) -> Vec<String> {
+    pub fn reasons(&self, is_cleanup: bool) -> Vec<String> {
         let reasons: Vec<String> = self
             .waiting_for()
             .iter()
             .map(|reason| reason.as_str().into())
             .collect();
-        if !reasons.is_empty() || !self.is_blocked {
+        if !reasons.is_empty() || !self.is_blocked || self.needs_release() {
             return reasons;
         }
 
-        let reason = match self.hold.as_deref() {
-            Some(Hold::Steps(_)) => "steps",
-            Some(Hold::Cleanups(_) | Hold::CleanupsAhead(_)) => "cleanup",
+        let reason = match self.prerequisite.as_deref() {
+            Some(Prerequisite::Steps(_)) => "steps",
+            Some(
+                Prerequisite::Cleanups(_)
+                | Prerequisite::CleanupsAhead(_)
+                | Prerequisite::EarlierTurn(_),
+            ) => "cleanup",
+            Some(Prerequisite::Rules) => "rule",
+            None if is_cleanup => "cleanup",
             None => "turn",
         };
         vec![reason.into()]

@@ -40,7 +40,9 @@ use crate::tables::rules::RuleCache;
 use crate::tables::rules::batch::LimitCounterLoader;
 use crate::tables::rules::limit_counters::LimitCounterAccess;
 use crate::tables::tasks::jobs::{self, CachedAssumptions, QueueWriteContext, locks, positions};
-use crate::tables::tasks::{cleanups, descendants, events, holds, idempotency_keys, steps, waits};
+use crate::tables::tasks::{
+    cleanups, descendants, events, idempotency_keys, prerequisites, reads, steps, waits,
+};
 use crate::tables::usage::uncounted::warn_of_uncounted_usage;
 use crate::tables::{conversations, rules};
 
@@ -136,6 +138,7 @@ pub async fn apply(
         if job.may_have_missed_ancestors_event() {
             Box::pin(events::batch::warn_of_ancestors_events(sql, job, batch.now)).await?;
         }
+        events::inheritance::mark_received(sql, job).await?;
         waits::save(sql, job, batch.now).await?;
     }
     Box::pin(warn_of_uncounted_usage(sql, &mut jobs, rules, batch.now)).await?;
@@ -144,14 +147,9 @@ pub async fn apply(
     prepare_reclaimed_tasks(sql, &mut jobs).await?;
     // A cleanup is work that a handler has registered to run after its task ends. Queue the
     // cleanups of the tasks that have just ended.
-    let cleanups = Box::pin(cleanups::save_and_submit(sql, &mut jobs, batch.now)).await?;
+    cleanups::save_changes(sql, &jobs).await?;
+    let cleanups = Box::pin(cleanups::submission::submit(sql, &mut jobs, batch.now)).await?;
     jobs.extend(cleanups);
-    if jobs.iter().any(Job::may_have_abandoned_descendants) {
-        Box::pin(descendants::warn_of_remaining_work(
-            sql, &mut jobs, batch.now,
-        ))
-        .await?;
-    }
 
     let queue = QueueWriteContext {
         positions: positions::assign(sql, &jobs, &batch.min_positions, batch.now).await?,
@@ -178,7 +176,8 @@ pub async fn apply(
         .iter()
         .filter_map(|job| Some((job.lane, job.position()?)));
     let unlimited = jobs.iter().filter(|job| !job.is_blocked_by_rule());
-    let newly_queued = unlimited.filter_map(|job| Some((job.lane, *queue.positions.get(&job.id)?)));
+    let newly_queued =
+        unlimited.filter_map(|job| Some((job.entry_lane(), *queue.positions.get(&job.id)?)));
 
     for (lane, position) in new_messages.chain(newly_queued) {
         let lowest = result
@@ -266,8 +265,8 @@ async fn decide(
     if jobs.iter().any(Job::may_pass_to_other_owner) {
         Box::pin(progress_owners::record(sql, batch, &mut jobs)).await?;
     }
-    if jobs.iter().any(|job| job.open_hold().is_some()) {
-        Box::pin(holds::review(sql, &mut jobs, batch.now)).await?;
+    if jobs.iter().any(|job| job.open_prerequisite().is_some()) {
+        Box::pin(prerequisites::review(sql, &mut jobs, batch.now)).await?;
     }
     let inboxes = Box::pin(events::batch::read_inboxes(sql, batch, &jobs)).await?;
 
@@ -303,7 +302,7 @@ async fn decide(
     }
 
     assigner.assign_new();
-    // A job is *leased* if its worker must keep renewing its hold on the job. Load the leased jobs
+    // A job is *leased* if its worker must keep renewing its claim on the job. Load the leased jobs
     // of each agent whose leases may need an update.
     for agent in assigner.agents_with_stale_leases() {
         assigner.add_jobs(locks::lock_leased(sql, agent).await?);
@@ -359,6 +358,14 @@ async fn apply_events(
                 assigner.relations.steered_turn =
                     Some(Box::pin(conversations::batch::steered_turn(sql, id)).await?);
             }
+            MissingRecords::EndedTurn(id) => {
+                assigner.relations.ended_turn =
+                    Some(Box::pin(reads::without_input(sql, id)).await?);
+            }
+            MissingRecords::OpenDescendants(tree, signal) => {
+                let open = Box::pin(descendants::topmost_open(sql, &tree)).await?;
+                assigner.relations.send_to_all(open, &signal);
+            }
         }
     }
 
@@ -386,7 +393,7 @@ async fn read_scan<'a>(
         return Ok(None);
     };
 
-    let rows = locks::lock_next_in_lane(sql, scan, cursor.limit).await?;
+    let mut rows = locks::lock_next_in_lane(sql, scan, cursor.limit).await?;
     let unlocked_conversations = rows
         .iter()
         .filter_map(|(_, job)| assigner.relations.missing_conversation(job.as_ref()?))
@@ -397,7 +404,7 @@ async fn read_scan<'a>(
         assigner.set_leased_load(agent, workers::leased_load(sql, agent).await?);
     }
 
-    assigner.request_counters_for_rows(&rows);
+    assigner.request_counters_for_rows(&mut rows);
     Ok(Some(ScannedJobs { scan, cursor, rows }))
 }
 
@@ -427,9 +434,7 @@ async fn assign_scanned(
     if assigner.needs_direct_tasks(&cursor) {
         let jobs = locks::lock_claimable_direct(sql, scan.lane, cursor.limit).await?;
         for job in &jobs {
-            assigner
-                .admission
-                .request_counters(job, CounterPurpose::DecideOnJob);
+            assigner.request_counters_for_claim(job, CounterPurpose::DecideOnJob);
         }
         load_limit_counters(sql, assigner, loader).await?;
         assigner.assign_direct(&mut cursor, jobs);
