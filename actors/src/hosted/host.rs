@@ -242,6 +242,11 @@ impl HostSession {
     /// Builds the host's *offer*, which tells the other nodes its classes and its free capacity.
     pub fn offer(&self) -> HostOffer {
         let state = self.state.lock();
+        let runs_marketplace_instance = self
+            .classes
+            .iter()
+            .filter(|class| class.marketplace_instance.is_some())
+            .any(|class| state.runs.values().any(|run| class.is_marketplace_instance(&run.key)));
         HostOffer {
             session: self.session.clone(),
             agent: self.identity.agent,
@@ -251,6 +256,7 @@ impl HostSession {
             slots: self.slots,
             running_instances: state.runs.len(),
             accepts_instances: state.is_open(),
+            runs_marketplace_instance,
         }
     }
 

@@ -10,12 +10,9 @@
 //! and each named object of the class is an *instance*. An *offer* announces a host's classes and
 //! free capacity to all nodes.
 
-mod assigned_tasks;
+mod claims;
 mod notifications;
-mod queued_tasks;
-mod running_tasks;
 mod stand_in;
-mod task_limits;
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -28,9 +25,7 @@ use muster_protocol::hosted::relay::HostOffer;
 use muster_protocol::wire::topic::{Mount, agent_topic, messages_topic};
 use parking_lot::Mutex;
 
-use self::assigned_tasks::AssignedTaskRunner;
 use self::notifications::NotificationForwarder;
-use self::running_tasks::RunningTasks;
 use self::stand_in::{StandIn, StandInServices};
 use super::handover::InstanceHandovers;
 use super::offers::HostOffers;
@@ -57,7 +52,6 @@ impl Marketplace {
             offers,
             handovers,
             requests,
-            running_tasks: RunningTasks::default(),
         };
         Self {
             services: Arc::new(services),
@@ -105,25 +99,20 @@ impl Marketplace {
         for (agent, (key, offer)) in required {
             stand_ins.entry(agent).or_insert_with(|| {
                 let stand_in = Arc::new(StandIn::new(self.services.clone(), &offer, key));
-                runtime::spawn(run_stand_in(stand_in.clone()));
-                runtime::spawn(queued_tasks::claim_and_run(stand_in.clone()));
+                let forwarder = NotificationForwarder::new(stand_in.clone());
+                runtime::spawn(run_stand_in(stand_in.clone(), forwarder.clone()));
+                runtime::spawn(claims::claim_and_run(stand_in.clone(), forwarder));
                 stand_in
             });
         }
     }
-
-    pub fn is_running_tasks_in(&self, key: &InstanceKey) -> bool {
-        self.services.running_tasks.has_any_in(key)
-    }
 }
 
-/// Keeps the agent online, and passes its events and assigned tasks to its code until the stand-in
-/// ends.
-async fn run_stand_in(stand_in: Arc<StandIn>) {
+/// Keeps the agent online, and passes its events to its code until the stand-in ends.
+async fn run_stand_in(stand_in: Arc<StandIn>, forwarder: Arc<NotificationForwarder>) {
     // The guard marks the stand-in as ended when this function returns, so that `sync` replaces it.
     let _end_on_drop = stand_in.ended.clone().drop_guard();
 
-    let forwarder = NotificationForwarder::new(stand_in.clone());
     let Some(agent_socket) = forwarder.join(Mount::Agent, &agent_topic(stand_in.agent)) else {
         return;
     };
@@ -141,11 +130,9 @@ async fn run_stand_in(stand_in: Arc<StandIn>) {
         }
     };
 
-    let task_runner = AssignedTaskRunner::new(stand_in.clone());
     tokio::select! {
         () = stand_in.ended.cancelled() => {}
         () = forwarder.forward_all(&messages_socket) => {}
-        () = task_runner.run_open_tasks() => {}
         () = send_heartbeats => {}
     }
 }

@@ -274,12 +274,9 @@ impl HostedAgents {
     /// things must be true. This node must have stopped running the instance. Also, this node must
     /// already forward the messages of the instance's clients to `node`.
     fn handover_progress(&self, node: &NodeKey, key: &InstanceKey) -> HandoverProgress {
-        let is_running_here = self.instances.contains(key);
         if self.relay.owner(key) != *node {
             HandoverProgress::NotReady
-        } else if node != self.core.cluster.me()
-            && (is_running_here || self.marketplace.is_running_tasks_in(key))
-        {
+        } else if node != self.core.cluster.me() && self.instances.contains(key) {
             HandoverProgress::Stopping
         } else if self.client_sessions.are_attached_to(key, node) {
             HandoverProgress::Done

@@ -34,12 +34,34 @@ struct HostOfferTable {
     waiting_instances: HashMap<SmolStr, HashSet<SmolStr>>,
 }
 
+/// The host that runs a hosted agent's tasks.
+#[derive(Clone, PartialEq, Eq)]
+pub(super) struct TaskHost {
+    pub session: SmolStr,
+    pub class: ClassDeclaration,
+}
+
 fn find_class<'a>(offer: &'a HostOffer, name: &str) -> Option<&'a ClassDeclaration> {
     offer.classes.iter().find(|class| class.class == name)
 }
 
 fn has_free_slot(offer: &HostOffer) -> bool {
     offer.accepts_instances && offer.running_instances < offer.slots
+}
+
+/// If an instance receives tasks, returns the host on which it runs or will start. The choice is not
+/// random, because a task is claimed for one host before it wakes the instance.
+fn choose_task_host(offers: &[(NodeKey, HostOffer)], key: &InstanceKey) -> Option<TaskHost> {
+    let (offer, class) = offers
+        .iter()
+        .filter(|(_, offer)| offer.runs_marketplace_instance || has_free_slot(offer))
+        .filter_map(|(_, offer)| Some((offer, find_class(offer, &key.class)?)))
+        .filter(|(_, class)| class.is_marketplace_instance(key))
+        .max_by_key(|(offer, _)| (offer.runs_marketplace_instance, &offer.session))?;
+    offer.accepts_instances.then(|| TaskHost {
+        session: offer.session.clone(),
+        class: class.clone(),
+    })
 }
 
 impl HostOffers {
@@ -57,6 +79,10 @@ impl HostOffers {
             .iter()
             .map(|(_, offer)| offer.clone())
             .collect()
+    }
+
+    pub(super) fn task_host(&self, key: &InstanceKey) -> Option<TaskHost> {
+        choose_task_host(&self.table.lock().offers, key)
     }
 
     pub(super) fn stop_waiting(&self, key: &InstanceKey) {
@@ -113,14 +139,17 @@ impl HostOffers {
         declared.max().unwrap_or(class.access).max(class.access_min)
     }
 
-    /// Picks the less loaded of two random hosts of the class. If no host has a free slot, the
-    /// instance is recorded as waiting, and is woken when a slot becomes free.
+    /// Picks the instance's task host, or else the less loaded of two random hosts of the class. If no
+    /// host has a free slot, the instance is recorded as waiting, and is woken when a slot becomes free.
     pub(super) fn find_host(&self, key: &InstanceKey) -> Option<Box<HostPlacement>> {
         let HostOfferTable {
             offers,
             waiting_instances: waiting,
         } = &mut *self.table.lock();
-        let open = offers.iter_mut().filter(|(_, offer)| has_free_slot(offer));
+        let task_host = choose_task_host(offers, key).map(|host| host.session);
+        let open = offers.iter_mut().filter(|(_, offer)| {
+            has_free_slot(offer) && task_host.as_ref().is_none_or(|host| *host == offer.session)
+        });
         let mut candidates: Vec<_> = open
             .filter(|(_, offer)| find_class(offer, &key.class).is_some())
             .collect();

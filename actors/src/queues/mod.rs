@@ -75,7 +75,7 @@ pub use self::notifier::revoked_payload;
 pub use self::offers::{pool_topic, version_topic};
 pub(crate) use self::separate_batches::SeparateBatches;
 pub use self::stats::QueueStats;
-pub use self::sticky::{process_topic, sticky_topic};
+pub use self::sticky::{ALL_CAPABILITIES, keeper_topics, process_topic, sticky_topic};
 pub(crate) use self::submissions::{Submission, Submissions};
 pub use self::sweeper::Sweeper;
 pub use self::witnesses::Witnesses;

@@ -23,12 +23,21 @@ pub fn sticky_topic(agent: AgentId, name: &str, capability: &str) -> String {
     subtopic(&agent_topic(agent), &format!("sticky:{hash:x}"))
 }
 
+/// Stands for the capability in the [`process_topic`] of a host, which takes tasks of any capability.
+pub const ALL_CAPABILITIES: &str = "";
+
 /// Returns a worker process's topic for one capability. A subscription shows that the process takes
 /// tasks, and brings it `task.revoked` for the parked tasks that it keeps in its memory.
 #[must_use]
 pub fn process_topic(agent: AgentId, ProcessKey(key): ProcessKey, capability: &str) -> String {
     let hash = short_hash(&[&key.to_be_bytes(), normalized(capability).as_bytes()]);
     subtopic(&agent_topic(agent), &format!("process:{hash:x}"))
+}
+
+/// Returns the topics, one of which the process that keeps a task has subscribed to.
+#[must_use]
+pub fn keeper_topics(keeper: Keeper, capability: &str) -> [String; 2] {
+    [capability, ALL_CAPABILITIES].map(|name| process_topic(keeper.agent, keeper.process, name))
 }
 
 pub(super) struct StickyTopics(pub Arc<PubSub>);
@@ -46,7 +55,7 @@ impl StickyWorkers for StickyTopics {
     }
 
     fn is_keeper_connected(&self, keeper: Keeper, capability: &str) -> bool {
-        self.0
-            .has_subscribers(&process_topic(keeper.agent, keeper.process, capability))
+        let topics = keeper_topics(keeper, capability);
+        topics.iter().any(|topic| self.0.has_subscribers(topic))
     }
 }

@@ -51,6 +51,7 @@ impl Drop for WorkerHandle {
 }
 
 /// The lanes from which a worker claims tasks, and its filter on those tasks.
+#[derive(Default)]
 pub struct WorkSource(WorkerDemand);
 
 impl WorkSource {
@@ -66,15 +67,6 @@ impl WorkSource {
     #[must_use]
     pub fn capabilities(&self) -> &[String] {
         &self.0.capabilities
-    }
-
-    /// Excludes the tasks that are addressed to the worker's agent.
-    #[must_use]
-    pub fn without_addressed_tasks(self) -> Self {
-        Self(WorkerDemand {
-            private_lane: None,
-            ..self.0
-        })
     }
 }
 
@@ -143,7 +135,7 @@ impl WorkerHandle {
     /// worker's other claims. Returns the listed tasks whose claims have been lost. Afterwards, the
     /// worker has zero slots.
     pub async fn resume_claims(&self, listed_claims: &[ClaimRef]) -> Result<Vec<TaskId>, Refusal> {
-        self.set_slots(0, WorkSource(WorkerDemand::default()));
+        self.set_slots(0, WorkSource::default());
 
         let to_event = |listed: &ClaimRef| {
             let event =

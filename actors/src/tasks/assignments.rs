@@ -23,7 +23,6 @@ use muster_protocol::tasks::damage;
 use muster_protocol::tasks::lifecycle::job::{Assignment, Job};
 use muster_protocol::tasks::record::Task;
 use muster_protocol::tasks::record::TaskReader;
-use muster_protocol::tasks::record::progress::Checkpoint;
 
 use super::access::{TaskAccess, TaskInspector};
 use super::completion::TaskCompletion;
@@ -106,11 +105,25 @@ impl Assignments {
     /// Builds the assignment that a worker receives for its claim. A large input and the step
     /// records are loaded only now, so that they use no memory while the claim waits for delivery.
     pub async fn assignment_for_claim(&self, job: &Job) -> Result<Json, Refusal> {
-        let Some(task) = job.task() else {
+        self.encode_assignment(job, |assignment| Json::from_value(&assignment))
+            .await
+    }
+
+    /// Like [`Self::assignment_for_claim`], in the form that `encode` chooses.
+    pub(crate) async fn encode_assignment(
+        &self,
+        job: &Job,
+        encode: impl FnOnce(Assignment<'_>) -> Json,
+    ) -> Result<Json, Refusal> {
+        let Some((task, assignment)) = job.task().zip(job.assignment()) else {
             return Ok(Json::null());
         };
 
-        let task_with_input = self.load_for_worker(task, job.checkpoint.as_ref()).await?;
+        let task_with_input = self.queries.with_input(task).await?;
+        if damage::must_end_task(&task_with_input, job.checkpoint.as_ref()) {
+            return Err(self.completion.cancel_corrupt_task(job.id).await);
+        }
+        let task_with_input = self.add_outcome_for_cleanup(task_with_input).await?;
         let records = match job.record().and_then(|record| record.replay) {
             Some(_) => Some(Box::pin(self.context.store.step_records(job.id, 0, false)).await?),
             None => None,
@@ -119,33 +132,17 @@ impl Assignments {
             return Err(self.completion.cancel_corrupt_task(job.id).await);
         }
 
-        Ok(Json::from_value(&job.assignment().map(|assignment| {
-            Assignment {
-                task: task_with_input.worker_view(),
-                records,
-                ..assignment
-            }
-        })))
-    }
-
-    /// Returns the task with its input. If the stored data is too corrupt for the task to run, this
-    /// ends the task and returns an error.
-    pub(crate) async fn load_for_worker<'a>(
-        &self,
-        task: &'a Task,
-        checkpoint: Option<&Checkpoint>,
-    ) -> Result<Cow<'a, Task>, Refusal> {
-        let task_with_input = self.queries.with_input(task).await?;
-        if damage::must_end_task(&task_with_input, checkpoint) {
-            return Err(self.completion.cancel_corrupt_task(task.id).await);
-        }
-        self.add_outcome_for_cleanup(task_with_input).await
+        Ok(encode(Assignment {
+            task: task_with_input.worker_view(),
+            records,
+            ..assignment
+        }))
     }
 
     /// A *cleanup* is a task that starts after another task has ended. That other task, called the
     /// original, registered the cleanup. If `task` is a cleanup, this adds the original's output or
     /// error to it. If `task` is the undo of a step, this also adds that step's result.
-    pub(crate) async fn add_outcome_for_cleanup<'a>(
+    async fn add_outcome_for_cleanup<'a>(
         &self,
         mut task: Cow<'a, Task>,
     ) -> Result<Cow<'a, Task>, Refusal> {

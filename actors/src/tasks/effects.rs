@@ -41,7 +41,7 @@ use super::assignments::Assignments;
 use super::channel;
 use super::turn_notifications::{UPDATED_EVENT, notify_changed, notify_list_changed, notify_turn};
 use crate::context::Context;
-use crate::queues::{BatchListener, process_topic, revoked_payload};
+use crate::queues::{BatchListener, keeper_topics, revoked_payload};
 use crate::reports::analytics::Analytics;
 use crate::runtime;
 use crate::streams::StreamService;
@@ -251,11 +251,10 @@ impl BatchListener for EffectPublisher {
                 );
             }
             JobEffect::KeeperDismissed(keeper, reason) => {
-                pubsub.publish(
-                    &process_topic(keeper.agent, keeper.process, &task.capability),
-                    event::TASK_REVOKED,
-                    revoked_payload(task.id, keeper.attempt, *reason),
-                );
+                for topic in keeper_topics(*keeper, &task.capability) {
+                    let payload = revoked_payload(task.id, keeper.attempt, *reason);
+                    pubsub.publish(&topic, event::TASK_REVOKED, payload);
+                }
             }
             JobEffect::Requeued(_, reason, retry_at, message) if policy.are_claims_visible() => {
                 let payload = TaskRequeuedPayload {

@@ -192,7 +192,12 @@ pub enum InstanceEvent {
     Deleted,
     /// A task to run. An instance can act as a regular Muster agent, and then receives that agent's
     /// tasks.
-    Task(#[serde(with = "as_bytes")] Json),
+    Task {
+        #[serde(with = "as_bytes")]
+        task: Json,
+        /// The session of the host for which the task was claimed. No other host may run it.
+        host: SmolStr,
+    },
     /// A notification's name and payload. An instance can act as a regular Muster agent. It then
     /// receives that agent's notifications, for example about a new message.
     #[serde(rename = "Notice")]
@@ -216,7 +221,7 @@ impl InstanceEvent {
         let content_bytes = match self {
             Self::Connect(headers) => header_bytes(headers),
             Self::Message(body) => body.as_bytes().len(),
-            Self::SetState(json) | Self::Task(json) | Self::Notification(_, json) => {
+            Self::SetState(json) | Self::Task { task: json, .. } | Self::Notification(_, json) => {
                 json.as_bytes().len()
             }
             Self::Call { method, args, .. } => method.len() + args.as_bytes().len(),

@@ -90,20 +90,27 @@ pub struct ClassDeclaration {
     #[serde(default)]
     #[serde(rename = "marketplace")]
     pub marketplace_instance: Option<SmolStr>,
-    /// How many queued tasks the `marketplace_instance` runs at once.
+    /// How many tasks from shared queues the `marketplace_instance` runs at once.
     #[serde(default)]
     pub task_slots: usize,
     /// Whether the agent's code supports step records, which store the progress of a task.
     #[serde(default)]
     #[serde(rename = "records")]
     pub reads_step_records: bool,
-    /// Whether the agent's tasks fail instead of getting a warning about a repeated or skipped effect.
+    /// Whether a replay that does not match fails the task, instead of holding it.
     #[serde(default)]
     #[serde(rename = "strict")]
     pub is_strict: bool,
     /// Whether the host reports when the steps of an interrupted task have stopped.
     #[serde(default)]
     pub reports_stops: bool,
+}
+
+impl ClassDeclaration {
+    #[must_use]
+    pub fn is_marketplace_instance(&self, key: &InstanceKey) -> bool {
+        self.class == key.class && self.marketplace_instance.as_ref() == Some(&key.name)
+    }
 }
 
 /// Who may connect to a class, from the most open rule to the strictest.

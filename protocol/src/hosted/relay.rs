@@ -221,6 +221,8 @@ pub struct HostOffer {
     /// Whether the host is connected and not draining.
     #[serde(rename = "is_open")]
     pub accepts_instances: bool,
+    /// Whether the instance that receives the agent's tasks is awake on this host.
+    pub runs_marketplace_instance: bool,
 }
 
 /// A command from an owner to a host's node.

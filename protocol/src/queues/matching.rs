@@ -50,9 +50,19 @@ pub struct CandidateAgent {
     pub sole_capabilities: Vec<String>,
 }
 
+/// Whether a worker takes the tasks that are addressed to its agent, those in shared queues, or both.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Addressing {
+    #[default]
+    Any,
+    Addressed,
+    Shared,
+}
+
 /// The conditions with which a worker narrows down the tasks that its agent may claim.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct WorkFilter {
+    pub addressing: Addressing,
     /// Limits the worker to these of its agent's capabilities.
     pub capabilities: Option<Vec<String>>,
     /// The lowest price that the worker accepts. It does not apply to cleanup tasks, or to tasks
@@ -120,6 +130,7 @@ impl CandidateAgent {
         self.agent
             .capabilities
             .iter()
+            .filter(|_| filter.addressing != Addressing::Addressed)
             .filter(|capability| filter.allows_capability(capability))
     }
 
@@ -140,7 +151,7 @@ impl CandidateAgent {
     /// fake a message, offer or vote by submitting a task with the handler's name.
     #[must_use]
     pub fn takes_addressed_tasks(&self, filter: &WorkFilter) -> bool {
-        self.triggers(filter).next().is_none()
+        filter.addressing != Addressing::Shared && self.triggers(filter).next().is_none()
     }
 
     /// Returns the lanes that can contain tasks for this worker, except the lane of tasks that are

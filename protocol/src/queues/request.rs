@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::matching::WorkFilter;
+use super::matching::{Addressing, WorkFilter};
 use super::testimony::{ReportedClaim, WorkerTestimony};
 use crate::agents::agent::check_served_names;
 use crate::base::amount::Amount;
@@ -215,6 +215,7 @@ fn build_filter(
     }
 
     Ok(WorkFilter {
+        addressing: Addressing::Any,
         capabilities,
         min_price,
         records,

@@ -72,6 +72,8 @@ pub struct FailRequest {
     exhausted: Option<bool>,
     /// Whether the worker's code does not match the task's step records. Muster then holds the task for another worker
     /// process. It fails the task instead if the worker is strict, or if this process has written all of the records.
+    /// With `retry: true`, the error may instead be transient. The task then uses its tries first, and gets them back when
+    /// it is held.
     diverged: Option<bool>,
 }
 
@@ -252,9 +254,12 @@ impl FinishOptions {
         if outcome.status == TaskStatus::Completed {
             return Ok(WorkerAction::Complete(outcome.document));
         }
+        let retry_in_ms = check_range("retry_in_ms", self.retry_in_ms, DELAY_MS_RANGE)?;
         if self.has_diverged {
             return Ok(WorkerAction::Diverge {
                 error: outcome.document,
+                retry: self.retry == Some(true),
+                retry_in_ms,
                 divergence: None,
                 is_from_seller: false,
             });
@@ -263,7 +268,6 @@ impl FinishOptions {
             return Ok(WorkerAction::GiveUp(outcome.document));
         }
 
-        let retry_in_ms = check_range("retry_in_ms", self.retry_in_ms, DELAY_MS_RANGE)?;
         Ok(WorkerAction::Fail {
             error: outcome.document,
             retry: self.retry,

@@ -19,9 +19,13 @@ use serde_json::json;
 use smol_str::SmolStr;
 use tokio::sync::Notify;
 
-use super::stand_in::{ATTEMPTS_MAX, StandIn};
+use super::stand_in::StandIn;
 use crate::phoenix::socket::in_process::{InProcessListener, InProcessSocket, ReadCallback};
+use crate::pubsub::TopicListener;
 
+/// How many times an event is tried if its host is lost during every attempt. The limit exists
+/// because the event may itself be crashing the host.
+const ATTEMPTS_MAX: u32 = 3;
 /// How many notifications may wait for the agent's code. Further ones stay in the Phoenix socket,
 /// which applies its own rules for slow clients.
 const QUEUED_MAX: usize = 1_000;
@@ -157,6 +161,12 @@ impl NotificationForwarder {
     }
 }
 
+impl TopicListener for NotificationForwarder {
+    fn on_event(&self, event: &str, payload: &Json) {
+        self.enqueue(QueuedAgentNotification::Event(event.into(), payload.clone()));
+    }
+}
+
 impl InProcessListener for NotificationForwarder {
     fn has_capacity(&self) -> bool {
         self.queue.lock().notifications.len() < QUEUED_MAX
@@ -168,38 +178,24 @@ impl InProcessListener for NotificationForwarder {
             id: MessageId,
         }
 
-        let stand_in = &self.stand_in;
         let payload = Json::from_raw(message.payload);
+        let is_ok_reply = || {
+            let reply = payload.parse::<BridgedReply>();
+            reply.is_ok_and(|reply| reply.is_ok())
+        };
         match &*message.event {
             phoenix::REPLY if message.request_ref != Some(JOIN_REF) => {}
-            // Tasks that were assigned before the join produce no event, so look for them now.
-            phoenix::REPLY
-                if payload
-                    .parse::<BridgedReply>()
-                    .is_ok_and(|reply| reply.is_ok()) =>
-            {
-                stand_in.task_assigned.notify_one()
-            }
-            phoenix::REPLY | phoenix::CLOSE | phoenix::ERROR => stand_in.ended.cancel(),
-            phoenix::PRESENCE_STATE | phoenix::PRESENCE_DIFF | event::TASK_OFFERED => {}
-            event::TASK_CREATED => stand_in.task_assigned.notify_one(),
+            phoenix::REPLY if is_ok_reply() => {}
+            phoenix::REPLY | phoenix::CLOSE | phoenix::ERROR => self.stand_in.ended.cancel(),
+            phoenix::PRESENCE_STATE | phoenix::PRESENCE_DIFF => {}
+            event::TASK_CREATED | event::TASK_OFFERED => {}
             event::NEW_MESSAGE if message.is_duplicate_notification() => {}
             event::NEW_MESSAGE if message.topic.starts_with("messages:") => {
                 if let Ok(Message { id }) = payload.parse() {
                     self.enqueue(QueuedAgentNotification::Message(id, payload));
                 }
             }
-            name => {
-                // A hiring is a task that a client gives to this agent at the agent's listed price.
-                match name {
-                    event::HIRING_CREATED => stand_in.task_assigned.notify_one(),
-                    event::HIRING_CANCELLED | event::TASK_CANCELLED => {
-                        stand_in.task_cancelled.send_replace(())
-                    }
-                    _ => {}
-                }
-                self.enqueue(QueuedAgentNotification::Event(name.into(), payload));
-            }
+            name => self.enqueue(QueuedAgentNotification::Event(name.into(), payload)),
         }
     }
 

@@ -22,31 +22,23 @@ use muster_protocol::hosted::event::InstanceEvent;
 use muster_protocol::hosted::names::InstanceKey;
 use muster_protocol::hosted::relay::{HostOffer, InstanceFailure, InstanceRequest, ResponsePart};
 use muster_protocol::limits::Tenant;
-use muster_protocol::outsiders::user::has_untrusted_user;
-use muster_protocol::queues::matching::WorkFilter;
-use muster_protocol::tasks::access::is_seller;
+use muster_protocol::step_records::record::RecordPage;
 use muster_protocol::tasks::chunk_request::ChunkRequest;
-use muster_protocol::tasks::lifecycle::event::{ProgressReport, WaitRequest, WorkerAction};
-use muster_protocol::tasks::record::warnings::NewWarning;
-use muster_protocol::tasks::record::{Side, Task, TaskOutcome, TaskView};
-use muster_protocol::tasks::steps::versions::ReplaySupport;
+use muster_protocol::tasks::lifecycle::job::{Assignment, Job};
+use muster_protocol::tasks::record::progress::Checkpoint;
+use muster_protocol::tasks::record::{TaskOutcome, TaskView};
 use muster_protocol::usage::report::UsageReport;
 use serde::Serialize;
 use serde_json::json;
-use tokio::sync::{Notify, oneshot, watch};
+use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
 
-use super::running_tasks::RunningTasks;
-use super::task_limits::TaskLimits;
 use crate::hosted::handover::InstanceHandovers;
-use crate::hosted::offers::HostOffers;
+use crate::hosted::offers::{HostOffers, TaskHost};
 use crate::hosted::requests::InstanceRequests;
 use crate::services::Core;
 use crate::streams::ack::ChunkAck;
 
-/// How many times a task or an event is tried if its host is lost during every attempt. The limit
-/// exists because the task or event may itself be crashing the host.
-pub(super) const ATTEMPTS_MAX: u32 = 3;
 /// How many of a task's chunks may be waiting for the store.
 const CHUNKS_IN_FLIGHT_MAX: usize = 64;
 /// How long a task that waits for its budget keeps its slot before it is tried again.
@@ -59,17 +51,6 @@ const FLUSH_MARKER: &str = r#""flush""#;
 const RELEASED_MARKER: &str = r#""released""#;
 /// Before the host fails a task, it can send the error's `details` instead of a chunk.
 const ERROR_DETAILS_PREFIX: &str = r#"{"details":"#;
-
-const RULE_NOT_ENFORCED: &str = r#"{
-    "code": "rule_not_enforced",
-    "message": "A rule limits how many tasks like this one may run or start, but it cannot delay a task that is addressed to a hosted agent.",
-    "remedy": "Submit the task to a capability instead."
-}"#;
-const OUTPUT_NOT_TAKEN_BACK: &str = r#"{
-    "code": "output_not_taken_back",
-    "message": "The hosted agent was interrupted and began this task again. Readers still see the output of the interrupted run.",
-    "remedy": "Submit the task to a capability, whose queue restarts the stream."
-}"#;
 
 /// Resolves to the chunk's sequence number once the chunk is stored.
 type PendingChunkAck = oneshot::Receiver<Result<u64, Refusal>>;
@@ -86,6 +67,35 @@ struct TaskForHost<'a> {
     has_untrusted_user: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
     conversation_name: Option<&'a str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    claim: Option<ReplayFields<'a>>,
+}
+
+/// The fields of an [`Assignment`] that only a host with step records needs.
+#[derive(Serialize)]
+struct ReplayFields<'a> {
+    last_seq: u64,
+    checkpoint: Option<&'a Checkpoint>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    records: Option<RecordPage>,
+    key_seed: TaskId,
+    is_kept: bool,
+}
+
+fn encode_for_host(assignment: Assignment<'_>, has_steps: bool) -> Json {
+    Json::from_value(&TaskForHost {
+        task: assignment.task,
+        check_budget: assignment.check_budget && has_steps,
+        has_untrusted_user: assignment.has_untrusted_user,
+        conversation_name: assignment.conversation,
+        claim: has_steps.then_some(ReplayFields {
+            last_seq: assignment.last_seq,
+            checkpoint: assignment.checkpoint,
+            records: assignment.records,
+            key_seed: assignment.key_seed,
+            is_kept: assignment.is_kept,
+        }),
+    })
 }
 
 /// The parts of the node that all stand-ins share.
@@ -94,9 +104,6 @@ pub(super) struct StandInServices {
     pub offers: Arc<HostOffers>,
     pub handovers: Arc<InstanceHandovers>,
     pub requests: Arc<InstanceRequests>,
-    /// All stand-ins share this table, because a task can still be running after its stand-in has
-    /// ended. A stand-in ends when the agent's last host disconnects.
-    pub running_tasks: RunningTasks,
 }
 
 pub(super) struct StandIn {
@@ -106,10 +113,6 @@ pub(super) struct StandIn {
     /// The instance that handles the agent's tasks and events.
     pub key: InstanceKey,
     pub ended: CancellationToken,
-    /// Notified when a task may have been assigned to the agent.
-    pub task_assigned: Notify,
-    /// Changes when one of the agent's tasks may have been cancelled.
-    pub task_cancelled: watch::Sender<()>,
 }
 
 impl StandIn {
@@ -136,44 +139,6 @@ impl StandIn {
             principal,
             key,
             ended: CancellationToken::new(),
-            task_assigned: Notify::new(),
-            task_cancelled: watch::Sender::new(()),
-        }
-    }
-
-    /// Returns how many tasks the instance may run at once. Tasks may use half of the instance's
-    /// limit on concurrent events. The other half is left for clients, timers and notifications.
-    pub fn concurrent_tasks_max(&self) -> usize {
-        self.services
-            .core
-            .limits
-            .hosted_events_per_instance_max
-            .div_ceil(2)
-    }
-
-    /// Returns a filter for the tasks that the agent's code can run. Some tasks have step records
-    /// (saved progress), which not every host can read. The instance may start on any host, so the
-    /// filter accepts such tasks only if every host of the class can read the records.
-    pub fn work_filter(&self) -> WorkFilter {
-        let classes: Vec<_> = self
-            .services
-            .offers
-            .all()
-            .into_iter()
-            .filter(|offer| offer.agent == self.agent)
-            .flat_map(|offer| offer.classes)
-            .filter(|class| class.class == self.key.class)
-            .collect();
-
-        let all_hosts_read_records = classes.iter().all(|class| class.reads_step_records);
-        let replay_support = ReplaySupport {
-            strict: classes.iter().any(|class| class.is_strict),
-            reports_stops: classes.iter().all(|class| class.reports_stops),
-            ..ReplaySupport::default()
-        };
-        WorkFilter {
-            records: all_hosts_read_records.then_some(replay_support),
-            ..WorkFilter::default()
         }
     }
 
@@ -184,44 +149,30 @@ impl StandIn {
     /// Fails if one of the task's chunks is rejected, or if its budget is spent.
     pub async fn run_attempt(
         &self,
-        task: &Task,
-        limits: TaskLimits,
-        is_retry: bool,
-        attempt: Option<u32>,
+        job: &Job,
+        host: &TaskHost,
     ) -> Result<Result<TaskOutcome, InstanceFailure>, Refusal> {
         // A library that has steps checks the budget itself, so that it can park the task.
-        let host_checks_budget = limits.check_budget && self.work_filter().records.is_some();
-        if limits.check_budget && !host_checks_budget {
-            let wait = Box::pin(self.check_budget(task.id)).await?;
+        let has_steps = host.class.reads_step_records;
+        if !has_steps && job.assignment().is_some_and(|claim| claim.check_budget) {
+            let wait = Box::pin(self.check_budget(job.id)).await?;
             if !wait.is_zero() {
                 tokio::time::sleep(wait.min(BUDGET_POLL_INTERVAL)).await;
                 return Ok(Err(InstanceFailure::NotRun));
             }
         }
-        if limits.bypasses_rule {
-            Box::pin(self.warn(task.id, None, parse_object(RULE_NOT_ENFORCED)?)).await;
-        }
-        // Only a task from a queue has attempts, which restart its stream.
-        if is_retry && attempt.is_none() {
-            Box::pin(self.warn_of_kept_output(task)).await?;
-        }
 
-        let conversation = match task.conversation_if_turn() {
-            Some(id) => self.services.core.store.conversation(id).await?,
-            None => None,
-        };
-        let task_for_host = TaskForHost {
-            conversation_name: conversation
-                .as_ref()
-                .map(|conversation| conversation.name.as_str()),
-            task: task.view(),
-            check_budget: host_checks_budget,
-            has_untrusted_user: self.has_untrusted_user(task).await?,
-        };
+        let assignments = &self.services.core.tasks.assignments;
+        let task = assignments
+            .encode_assignment(job, |assignment| encode_for_host(assignment, has_steps))
+            .await?;
         let request = InstanceRequest {
-            event: InstanceEvent::Task(Json::from_value(&task_for_host)),
+            event: InstanceEvent::Task {
+                task,
+                host: host.session.clone(),
+            },
             props: None,
-            is_redelivery: is_retry,
+            is_redelivery: job.state.attempt > 1,
         };
 
         // Send the request only to this node. If the instance has moved, the stand-in on its new
@@ -249,7 +200,7 @@ impl StandIn {
                     error = parse_object(chunk.as_str())?;
                 }
                 ResponsePart::Chunk(chunk) => {
-                    pending_acks.extend(self.emit_chunk(task.id, attempt, &chunk).await?)
+                    pending_acks.extend(self.emit_chunk(job.id, job.state.attempt, &chunk).await?)
                 }
                 ResponsePart::Value(value) => output = value,
                 ResponsePart::Head(_) | ResponsePart::Body(_) => {}
@@ -273,21 +224,6 @@ impl StandIn {
         Ok(result)
     }
 
-    async fn has_untrusted_user(&self, task: &Task) -> Result<bool, Refusal> {
-        let worker = Side {
-            agent: self.agent,
-            owner: self.owner(),
-        };
-        // These checks spare an ordinary task the query.
-        let has_user = task.external_client.is_some() || task.claims.is_some();
-        if !has_user || !is_seller(worker, task) {
-            return Ok(false);
-        }
-
-        let agent = self.services.core.store.agent(self.agent).await?;
-        Ok(has_untrusted_user(task, &agent))
-    }
-
     /// Returns how long the task must wait for its budgets. Fails if a spent budget ends the task.
     async fn check_budget(&self, task_id: TaskId) -> Result<Duration, Refusal> {
         let core = &self.services.core;
@@ -306,23 +242,6 @@ impl StandIn {
         ))
     }
 
-    /// Warns if a task begins again after it has streamed output. A task that has steps is replayed
-    /// instead, and its finished steps stream nothing again.
-    async fn warn_of_kept_output(&self, task: &Task) -> Result<(), Refusal> {
-        let core = &self.services.core;
-        let has_steps = task
-            .queue
-            .as_ref()
-            .is_some_and(|record| record.replay.is_some());
-        if has_steps || core.store.stream_head(task.id, 0, 0).await?.last_seq == 0 {
-            return Ok(());
-        }
-
-        self.warn(task.id, None, parse_object(OUTPUT_NOT_TAKEN_BACK)?)
-            .await;
-        Ok(())
-    }
-
     const fn owner(&self) -> Option<UserId> {
         if let Tenant::User(user) = self.principal.tenant {
             Some(user)
@@ -331,29 +250,12 @@ impl StandIn {
         }
     }
 
-    /// Reports a warning as a worker does, which also works for a task that has no queue record yet.
-    /// If the warning cannot be stored, it is logged and the task still runs.
-    async fn warn(&self, task_id: TaskId, attempt: Option<u32>, warning: NewWarning) {
-        let mut request = WaitRequest::new(WorkerAction::Renew(ProgressReport::default()));
-        request.warnings.push(warning.clone());
-        let action = WorkerAction::Wait(Box::new(request));
-
-        let calls = &self.services.core.queues.calls;
-        if let Err(refusal) = calls
-            .call(self.agent.into(), task_id, attempt, action)
-            .await
-        {
-            let reason = refusal.message_or_default();
-            tracing::warn!(task = %task_id, ?warning, reason, "cannot store a task's warning");
-        }
-    }
-
     /// Appends a chunk to the task's stream as soon as the rate limits allow. Returns `None` if the
     /// chunk has already been acknowledged.
     async fn emit_chunk(
         &self,
         task_id: TaskId,
-        attempt: Option<u32>,
+        attempt: u32,
         chunk: &Json,
     ) -> Result<Option<PendingChunkAck>, Refusal> {
         let core = &self.services.core;
@@ -363,7 +265,7 @@ impl StandIn {
             if wait_ms == 0 {
                 let (ack, mut pending_ack) = ChunkAck::for_request(now_ms);
                 let chunk = ChunkRequest {
-                    attempt,
+                    attempt: Some(attempt),
                     ..parse_object(chunk.as_str())?
                 };
                 core.streams
@@ -384,17 +286,6 @@ impl StandIn {
             tokio::time::sleep(Duration::from_millis(wait_ms.max(1))).await;
         }
     }
-}
-
-pub(super) fn failed_outcome(error_type: &str, message: &str) -> TaskOutcome {
-    TaskOutcome::failed(Json::from_value(
-        &json!({ "type": error_type, "message": message }),
-    ))
-}
-
-/// Returns the outcome of a task whose output the server has rejected.
-pub(super) fn rejected_outcome(refusal: &Refusal) -> TaskOutcome {
-    failed_outcome(refusal.code.reason(), refusal.message_or_default())
 }
 
 async fn wait_for_ack(pending_ack: PendingChunkAck) -> Result<u64, Refusal> {

@@ -144,7 +144,7 @@ pub fn encode_event(
             frame.attempt = Some(firing.attempt);
             frame.is_last_attempt = firing.attempt >= firing.timer.attempts;
         }
-        InstanceEvent::Task(task) => {
+        InstanceEvent::Task { task, .. } => {
             frame.frame_type = "task";
             frame.task = Some(task);
         }

@@ -288,6 +288,10 @@ impl InstanceEventDispatcher<'_> {
                 let message = "this timer must wait, because another timer is still running";
                 self.reject(&queued, InstanceFailure::NotRun, message.into());
             }
+            InstanceEvent::Task { host, .. } if !self.run.is_on_host(host) => {
+                let message = "the task was claimed for another host";
+                self.reject(&queued, InstanceFailure::NotRun, message.into());
+            }
             _ => self.send_to_host(queued),
         }
     }

@@ -206,7 +206,7 @@ impl HostFrameHandler<'_> {
                 output.head.map(ResponsePart::Head),
                 output.body.map(ResponsePart::Body),
             ],
-            (InstanceEvent::Task(_), _) => [output.value.map(ResponsePart::Chunk), None],
+            (InstanceEvent::Task { .. }, _) => [output.value.map(ResponsePart::Chunk), None],
             _ => return,
         };
         for part in parts.into_iter().flatten() {

@@ -94,6 +94,11 @@ impl HostedRun {
         self.placement.is_some()
     }
 
+    pub fn is_on_host(&self, session: &str) -> bool {
+        let placement = self.placement.as_ref();
+        placement.is_some_and(|placement| placement.session == session)
+    }
+
     /// Returns the class as the current host declares it.
     pub fn class(&self) -> Option<&ClassDeclaration> {
         self.placement.as_ref().map(|placement| &placement.class)

@@ -93,6 +93,10 @@ pub enum WorkerAction {
     Diverge {
         /// The task's error, in case it cannot be held.
         error: Json,
+        /// Whether the handler has only raised an error before reaching its records. That error may be
+        /// transient, so the task uses its tries before it is held.
+        retry: bool,
+        retry_in_ms: Option<i64>,
         /// What the worker's side may read. The server adds this before the action is applied.
         divergence: Option<Box<Divergence>>,
         /// Whether the task's client has another owner than the worker. The server sets this too.

@@ -12,10 +12,11 @@ use crate::base::error_code::ErrorCode;
 use crate::base::ids::{AgentId, TaskId};
 use crate::base::json::Json;
 use crate::base::time::{DAY_MS, Timestamp};
+use crate::tasks::finish_requests::FinishOptions;
 use crate::tasks::fixture::TaskBuilder;
 use crate::tasks::position::is_held_lane;
 use crate::tasks::record::task_hold::Divergence;
-use crate::tasks::record::{Side, TaskRequest, TaskStatus, error_type};
+use crate::tasks::record::{Side, TaskOutcome, TaskRequest, TaskStatus, error_type};
 
 const AGENT: AgentId = AgentId::from_bytes([1; 16]);
 const WORKER: WorkerIdentity = WorkerIdentity {
@@ -74,9 +75,23 @@ fn diverge(job: &mut Job, is_from_seller: bool) {
     let action = WorkerAction::Diverge {
         divergence: Some(Box::new(Divergence::from_error(worker, &error))),
         error,
+        retry: false,
+        retry_in_ms: None,
         is_from_seller,
     };
     act(job, action);
+}
+
+/// Reports an error that allows another try. `has_diverged` says that it came before the recorded steps.
+fn raise(job: &mut Job, has_diverged: bool) {
+    let options = FinishOptions {
+        retry: Some(true),
+        retry_in_ms: Some(0),
+        has_diverged,
+        ..FinishOptions::default()
+    };
+    let outcome = TaskOutcome::failed(Json::from_value(&json!({ "type": "NameError" })));
+    act(job, options.into_action(outcome).unwrap());
 }
 
 /// Returns a task with one try, whose only step the process `FIRST` has just recorded.
@@ -119,6 +134,31 @@ fn restore_event() -> JobEvent {
 
 fn error_of(job: &Job) -> &Json {
     job.task().unwrap().error.as_ref().unwrap()
+}
+
+#[test]
+fn an_error_before_the_records_holds_the_task_at_its_last_try_and_returns_only_its_own_tries() {
+    let mut job = replaying(FIRST);
+    job.state.policy.tries_max = 3;
+    raise(&mut job, false);
+    claim(&mut job, SECOND);
+    raise(&mut job, true);
+    assert_eq!((job.state.current_hold(), job.state.tries_used()), (None, 2));
+
+    claim(&mut job, SECOND);
+    raise(&mut job, true);
+    assert!(job.state.current_hold().is_some() && job.state.processes.excludes(SECOND));
+    assert_eq!(job.state.tries_used(), 1);
+}
+
+#[test]
+fn an_error_before_the_records_exhausts_the_tries_of_their_sole_writer_or_a_strict_worker() {
+    for (process, is_strict) in [(FIRST, false), (SECOND, true)] {
+        let mut job = replaying(process);
+        job.state.is_strict = is_strict;
+        raise(&mut job, true);
+        assert_eq!(error_type(error_of(&job)).as_deref(), Some("tries_exhausted"));
+    }
 }
 
 #[test]

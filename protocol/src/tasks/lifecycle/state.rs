@@ -145,6 +145,10 @@ pub struct FailedAttempt {
     #[serde(default, skip_serializing_if = "is_zero")]
     #[serde(rename = "lost_with")]
     pub other_suspects: u32,
+    /// Whether the worker's code may not have matched the task's step records.
+    #[serde(default, skip_serializing_if = "is_default")]
+    #[serde(rename = "diverged")]
+    pub has_diverged: bool,
 }
 
 const fn is_zero(count: &u32) -> bool {
@@ -437,6 +441,10 @@ impl JobState {
             .iter()
             .filter(|attempt| attempt.other_suspects == 0)
             .count() as u32
+    }
+
+    pub(super) fn has_tries_left(&self) -> bool {
+        self.tries_used() < self.policy.tries_max
     }
 
     /// Returns how many suspects, including this job, may run together on one worker. A *suspect*

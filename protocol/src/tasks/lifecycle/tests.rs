@@ -115,6 +115,8 @@ fn waiting_event() -> impl Strategy<Value = JobEvent> {
 fn holding_event() -> impl Strategy<Value = JobEvent> {
     let diverge = WorkerAction::Diverge {
         error: Json::empty_object(),
+        retry: false,
+        retry_in_ms: None,
         divergence: None,
         is_from_seller: false,
     };

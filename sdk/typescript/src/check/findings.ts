@@ -6,7 +6,7 @@
 // worker, so the code diverges only if a worker would stop the task, or if the handler throws.
 
 import { Conflict, NotFound, Unauthorized, Unavailable } from "../client/errors.js";
-import { errorToJson, isFatal, ReplayDiverged, Retry, StrictStop } from "../worker/errors.js";
+import { errorToJson, isFatal, ReplayDiverged, Retry, RetryLater, StrictStop } from "../worker/errors.js";
 import type { StepRecord } from "../worker/replay/records.js";
 import { isMismatch, stepNotReplayed } from "../worker/stops.js";
 import { type CheckAttempt, hasFunction } from "./attempt.js";
@@ -107,13 +107,21 @@ function judgeError(attempt: CheckAttempt, error: Error, isStrict: boolean): Fin
   const [unreached] = attempt.unreached;
   const step = unreached?.name ?? null;
   const location = unreached ? `before ${describeRecord(unreached)}` : "after its recorded operations";
-  const problem = `The handler raises ${error.name} ${location}: ${error.message}`;
+  const outcome = outcomeOfRaising(attempt, error, isStrict);
+  const problem = `The handler raises ${error.name} ${location}, so the task would ${outcome}: ${error.message}`;
 
   // Decide whether the new code is to blame for the error. It may not be: the task may be waiting for a retry because
   // the old code threw the same error.
   const isNew = unreached !== undefined || attempt.stops.length > 0 || isFatal(error);
   if (isNew && !(error instanceof Retry)) return finding("diverges", "raises", step, problem, NEW_VERSION);
   return finding("unchecked", "raises", step, problem, "Check whether the old code raises the same error.");
+}
+
+function outcomeOfRaising({ replay }: CheckAttempt, error: Error, isStrict: boolean): string {
+  if (isFatal(error)) return "fail";
+  if (error instanceof RetryLater) return "wait";
+  const isHeld = !isStrict && replay.pathOf(replay.root).hasSkippedEffects;
+  return `use its tries and ${isHeld ? "be held" : "fail"}`;
 }
 
 /**

@@ -10,6 +10,7 @@
 // * `got`: how many frames the sender has received from the other side.
 
 import type { TaskStatus } from "../client/values.js";
+import type { Claim } from "../worker/attempt/transport.js";
 
 export type HeaderList = [string, string][];
 
@@ -62,11 +63,8 @@ export interface TaskRecord<Input = unknown> {
   status: TaskStatus;
   client_agent_id: string;
   provider_agent_id: string;
-  /**
-   * How many times the task has been taken from its capability's queue, starting at 1. The field is absent if the task
-   * did not come from a queue.
-   */
-  attempt?: number;
+  /** How many times the task has been claimed, starting at 1. */
+  attempt: number;
   audience?: string;
   /** If this task is a retry, the id of the original task. */
   retry_of?: string | null;
@@ -83,6 +81,7 @@ interface TaskClaimFields {
   conversation_name?: string;
   check_budget?: boolean;
   has_untrusted_user?: boolean;
+  claim: Pick<Claim, "last_seq" | "checkpoint" | "records" | "key_seed" | "is_kept">;
 }
 
 export type InstanceEvent = { i: number; n: number; again?: boolean } & (

@@ -26,6 +26,8 @@ export class Instance extends InstanceRun {
   readonly clients = new Clients(this);
   readonly timers = new Timers(this);
   readonly attempts = new Set<Attempt>();
+  /** Those of the attempts whose tasks are parked, and stay in memory, by task id. */
+  readonly keptAttempts = new Map<string, Attempt>();
   readonly state: SharedState;
   /**
    * The constructor of `Agent` sets this field early, so that a subclass's constructor can call the agent's methods.
@@ -132,6 +134,7 @@ export class Instance extends InstanceRun {
    * Makes each running task stop before its next step and go back to the queue, so that another host can continue it.
    */
   handOverTasks(): void {
+    for (const attempt of this.keptAttempts.values()) attempt.interrupt("shutdown", { isLost: true });
     for (const attempt of this.attempts) {
       attempt.isDraining = true;
       attempt.changed.notify();
@@ -205,6 +208,7 @@ export class Instance extends InstanceRun {
 
   protected onEnded(message: string): void {
     this.#reportUnstoredChanges();
+    for (const attempt of this.keptAttempts.values()) attempt.interrupt("lost", { isLost: true });
     eventContexts.run({ instance: this }, () => this.#controller.abort(new DOMException(message, "AbortError")));
   }
 }

@@ -4,12 +4,10 @@
 // Tasks run on the same code as in a worker (`supervise`), so `onTask` can use steps, questions and sleeps just as a
 // worker's handler can.
 
-import { pathOf } from "../client/http/api.js";
-import { Unavailable } from "../client/errors.js";
 import { checkOptionNames } from "../client/option-names.js";
 import type { WorkerPart } from "../client/tasks/parts.js";
 import type { AgentTarget } from "../client/tasks/targets.js";
-import type { Fields, TaskView } from "../client/values.js";
+import type { Fields } from "../client/values.js";
 import { checkSize, opaqueJson } from "./encoding.js";
 import type { Frame, TaskRecord } from "./frames.js";
 import type { Instance } from "./instance.js";
@@ -17,11 +15,9 @@ import type { Reply } from "./reply.js";
 import { watchHook } from "./slow-timer.js";
 import { TaskTransport } from "./task-transport.js";
 import { Attempt } from "../worker/attempt/attempt.js";
-import { Fatal } from "../worker/errors.js";
-import type { RecordPage } from "../worker/attempt/outcomes.js";
+import { reasonOfRevocation } from "../worker/attempt/stop-reason.js";
 import { supervise } from "../worker/attempt/supervisor.js";
 import { outputOf, createWorkerTask, type WorkerTask } from "../worker/task.js";
-import type { Claim } from "../worker/attempt/transport.js";
 
 const CHUNK_BYTES_MAX = 64 * 1024;
 
@@ -39,10 +35,7 @@ export type TaskChunk = string | ({ content: string } & ChunkOptions);
  * that the REST API returns for a task.
  */
 export interface Task<Input = unknown> extends Omit<TaskRecord<Input>, "attempt" | "price">, WorkerTask<Input> {
-  /**
-   * True if another host died while it was handling this task. The task's stream still contains the output that was
-   * written before the crash.
-   */
+  /** True in every attempt but the first, for example after a wait, or after another host has died. */
   again: boolean;
   /**
    * `send(content)` appends a chunk to the task's stream, and waits only if the send buffer is full.
@@ -66,30 +59,6 @@ function sendChunk(attempt: Attempt, content: string, options: ChunkOptions = {}
   return attempt.hasEnded ? Promise.resolve() : attempt.write({ chunk });
 }
 
-/**
- * Fetches the step records and the checkpoint that earlier attempts at a task have saved. A worker receives these with
- * the task, but a hosted agent does not.
- */
-async function readSavedProgress(
-  instance: Instance,
-  id: string,
-): Promise<Pick<Claim, "checkpoint" | "records" | "recordsError"> & Pick<TaskView, "charged">> {
-  const { api } = instance.services;
-  try {
-    const { checkpoint, charged = "0" } = await api.request<Claim & TaskView>("GET", pathOf("tasks", id));
-    return { checkpoint, charged, records: await api.request<RecordPage>("GET", `${pathOf("tasks", id)}/records`) };
-  } catch (error) {
-    if (error instanceof Unavailable) throw error;
-    // The host may have no access to this route, or its key may lack the `read` scope. That does not matter to a
-    // handler that only streams output, so do not fail the task yet. The error is thrown later, if the handler starts a
-    // step or another operation that needs the records.
-    const message =
-      "The task cannot continue, because the host could not read its finished steps. Check that the host's key has " +
-      `the \`read\` scope, and then retry the task. The request failed with: ${(error as Error).message}`;
-    return { recordsError: new Fatal(message) };
-  }
-}
-
 async function callHandler(instance: Instance, task: Task): Promise<unknown> {
   const write = (item: TaskChunk | WorkerPart): Promise<void> => {
     if (typeof item === "string") return task.send(item);
@@ -102,38 +71,49 @@ async function callHandler(instance: Instance, task: Task): Promise<unknown> {
   return output;
 }
 
-export async function handleTask(event: Frame<"task">, reply: Reply, instance: Instance): Promise<void> {
-  const { again = false } = event;
-  const { check_budget, has_untrusted_user, conversation_name: conversation, ...record } = event.task;
+export function handleTask(event: Frame<"task">, reply: Reply, instance: Instance): Promise<void> {
   if (!instance.agent.onTask) throw new Error("This agent does not accept tasks, because it does not implement onTask");
-  // `attempt` counts how often a task was taken from a queue. A task that is addressed directly to this agent does not
-  // come from a queue, so any `attempt` on it is left over from an earlier run.
-  const isDirect = record.audience === "provider";
-  // `again` means that the event is being delivered again. `retry_of` is set if this task is the retry of another task.
-  const mayHaveProgress = again || (isDirect && record.attempt) || record.retry_of;
-  const saved = mayHaveProgress ? await readSavedProgress(instance, record.id) : {};
+  reply.signal.throwIfAborted();
 
-  const claim = {
-    // `charged` is the amount charged for the task so far. Prefer the value that was just fetched, because the value in
-    // a redelivered event may be outdated.
-    task: { ...record, ...(saved.charged && { charged: saved.charged }) },
-    attempt: isDirect ? undefined : record.attempt,
-    ...saved,
-    check_budget,
-    has_untrusted_user,
-    conversation,
-    // `Attempt` uses `last_seq` only as a flag: a value above 0 means that an earlier attempt may have streamed output.
-    // The real value is not known here, so pass 1 if an earlier attempt has left a checkpoint or a step record. When a
-    // task is a retry, the records copied from the original task have `attempt` 0 and do not count.
-    last_seq: (saved.checkpoint ?? saved.records?.records.some(({ attempt }) => attempt)) ? 1 : 0,
-  };
-
+  const { check_budget, has_untrusted_user, conversation_name: conversation, claim: replay, ...record } = event.task;
+  const claim = { ...replay, task: record, attempt: record.attempt, check_budget, has_untrusted_user, conversation };
   const transport = new TaskTransport(reply, instance);
+  const kept = instance.keptAttempts.get(record.id);
+  instance.keptAttempts.delete(record.id);
+
+  if (kept && !kept.isLost && claim.is_kept) {
+    kept.transport = transport;
+    kept.takeClaim(claim);
+    kept.changed.notify();
+    return transport.serve(kept);
+  }
+
+  kept?.interrupt("lost", { isLost: true });
   const attempt = new Attempt(transport, claim);
   attempt.isDraining = instance.isStopping;
+  void instance.track(runAttempt(instance, attempt, createTask(attempt, record, event.again ?? false)));
+  return transport.serve(attempt);
+}
 
+/** Runs an attempt to its end. If the host keeps the task while it is parked, that takes several events. */
+async function runAttempt(instance: Instance, attempt: Attempt, task: Task): Promise<void> {
+  let running: Promise<unknown> | undefined;
+  instance.attempts.add(attempt);
+  await supervise(attempt, () => (running = callHandler(instance, task))).then(
+    () => (attempt.transport as TaskTransport).endEvent(),
+    (error: unknown) => (attempt.transport as TaskTransport).failEvent(error),
+  );
+
+  instance.attempts.delete(attempt);
+  if (instance.keptAttempts.get(task.id) === attempt) instance.keptAttempts.delete(task.id);
+  void attempt.stopReports.reportStopped();
+  // An interrupted handler may still be running. Wait for it, so that the instance counts as busy until then.
+  await running?.catch(() => {});
+}
+
+function createTask(attempt: Attempt, record: TaskRecord, again: boolean): Task {
   const workerTask = createWorkerTask(attempt);
-  const task: Task = {
+  return {
     ...workerTask,
     ...record,
     // The REST fields of a scheduled task include `schedule`, which would overwrite the method `task.schedule`. Restore
@@ -152,25 +132,22 @@ export async function handleTask(event: Frame<"task">, reply: Reply, instance: I
         ? workerTask.send(first, second, payload)
         : sendChunk(attempt, first, second)) as Task["send"],
   };
+}
 
-  reply.signal.throwIfAborted();
-  reply.signal.addEventListener("abort", () => transport.onCancel(attempt));
-  instance.attempts.add(attempt);
+interface Revocation {
+  task_id: string;
+  attempt: number;
+  reason?: string;
+}
 
-  let running: Promise<unknown> | undefined;
-  await supervise(attempt, () => (running = callHandler(instance, task))).finally(() => {
-    instance.attempts.delete(attempt);
-    void attempt.stopReports.reportStopped();
-  });
-
-  // Muster normally completes the task when this event ends. But the task may instead have paused to wait for
-  // something, or gone back to the queue. This message tells Muster to leave such a task open.
-  reply.partValue("released");
-  // An interrupted handler may still be running. Wait for it, so that the instance counts as busy until then.
-  await running?.catch(() => {});
+function dropKeptTask(instance: Instance, { task_id, attempt, reason }: Revocation): void {
+  const kept = instance.keptAttempts.get(task_id);
+  if (kept?.claim.attempt === attempt) kept.interrupt(reasonOfRevocation(reason), { isLost: true });
 }
 
 export async function handleNotice({ event, payload, again }: Frame<"notice">, instance: Instance): Promise<void> {
+  if (event === "task.revoked") return dropKeptTask(instance, payload as Revocation);
+
   for (const attempt of instance.attempts) attempt.onEvent(event, payload ?? {});
   // Throw if there is no hook, because returning normally would make Muster mark the message as acknowledged.
   if (!instance.agent.onNotice && event === "new_message") {

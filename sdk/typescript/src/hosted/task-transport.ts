@@ -2,7 +2,6 @@
 // WebSocket connection. REST is used when the task pauses to wait for something, and for its step records. A step
 // record stores the outcome of a step, so that the step is not repeated when the task runs again.
 
-import { randomUUID } from "node:crypto";
 import { TASK_SLOTS } from "./classes.js";
 import { setTimeout as sleep } from "node:timers/promises";
 import { type Api, pathOf } from "../client/http/api.js";
@@ -11,6 +10,7 @@ import { errorText, stringify } from "./encoding.js";
 import type { Instance } from "./instance.js";
 import type { Reply } from "./reply.js";
 import type { Attempt } from "../worker/attempt/attempt.js";
+import { KEPT_MAX } from "../worker/attempt/keeping.js";
 import { Retry } from "../worker/errors.js";
 import { reasonOfStatus, type StopReason } from "../worker/attempt/stop-reason.js";
 import { type Action, sendByRest, type Transport } from "../worker/attempt/transport.js";
@@ -26,6 +26,9 @@ const REASON_MS = 2_000;
 export class TaskTransport implements Transport {
   readonly #reply: Reply;
   readonly #instance: Instance;
+  readonly #eventEnded = Promise.withResolvers<void>();
+  /** Whether the attempt is meant to outlast the event, because the task is being parked and kept. */
+  #isKeeping = false;
   #failure: unknown;
   #hasRecords = false;
   #interrupting: Promise<void> | undefined;
@@ -40,15 +43,57 @@ export class TaskTransport implements Transport {
   }
 
   get needsSlot(): boolean {
-    const { isStopping, attempts, hosted } = this.#instance;
-    return isStopping || attempts.size >= (hosted.options.taskSlots ?? TASK_SLOTS);
+    const { isStopping, attempts, keptAttempts, hosted } = this.#instance;
+    return isStopping || attempts.size - keptAttempts.size >= (hosted.options.taskSlots ?? TASK_SLOTS);
+  }
+
+  get canKeep(): boolean {
+    return this.#instance.keptAttempts.size < KEPT_MAX;
+  }
+
+  /** Resolves when the attempt no longer needs the event that has brought its claim. */
+  serve(attempt: Attempt): Promise<void> {
+    this.#reply.signal.addEventListener("abort", () => this.#onCancel(attempt));
+    return this.#eventEnded.promise;
+  }
+
+  endEvent(): void {
+    // Muster normally completes the task when the event ends. But the task may instead have been parked, or have gone
+    // back to the queue. This message tells Muster to leave such a task open.
+    this.#reply.partValue("released");
+    this.#eventEnded.resolve();
+  }
+
+  failEvent(error: unknown): void {
+    this.#eventEnded.reject(error);
+  }
+
+  async keep(attempt: Attempt, release: Fields): Promise<void> {
+    const { claim } = attempt;
+    await this.#reply.flush();
+    if (!this.#reply.isOpen) return this.#interrupting;
+
+    this.#isKeeping = true;
+    this.#instance.keptAttempts.set(claim.task_id, attempt);
+    // The host began to shut down during the flush.
+    if (attempt.isDraining) attempt.interrupt("shutdown", { isLost: true });
+    try {
+      await sendByRest(this.api, "release", { ...claim, ...release, keep: true });
+    } catch (error) {
+      // The next claim can arrive before the response, and then a repeated request is rejected.
+      if (attempt.claim === claim) attempt.interruptIfClaimLost(error);
+    }
+
+    this.endEvent();
+    await attempt.changed.until(() => attempt.claim !== claim || attempt.isLost);
   }
 
   /**
    * Interrupts the attempt after Muster has cancelled the task's event. The cancellation includes no reason, so this
    * method fetches the task and infers the reason from its status.
    */
-  onCancel(attempt: Attempt): void {
+  #onCancel(attempt: Attempt): void {
+    if (this.#isKeeping) return;
     const { hasEnded, isStopping } = this.#instance;
     const interrupt = (reason: StopReason): void => attempt.interrupt(reason, { isLost: true });
     if (hasEnded || attempt.hasEnded) return interrupt(isStopping ? "shutdown" : "lost");
@@ -67,9 +112,10 @@ export class TaskTransport implements Transport {
     const reply = this.#reply;
     if (action === "complete") return reply.done({ value: payload.output });
     // If the handler threw an ordinary error, it is enough to fail the reply to the event. That does not work for a
-    // fatal error, a `Retry` error, or a step that has used all its retries (`exhausted`). Those need extra options,
-    // which only the REST request below supports.
-    if (action === "fail" && payload.retry && !payload.exhausted && !(this.#failure instanceof Retry)) {
+    // fatal error, a `Retry` error, a step that has used all its retries (`exhausted`), or a replay that has `diverged`.
+    // Those need extra options, which only the REST request below supports.
+    const needsOptions = payload.exhausted || payload.diverged || this.#failure instanceof Retry;
+    if (action === "fail" && payload.retry && !needsOptions) {
       const { step } = (payload.error as { details: Fields }).details;
       if (!step) return reply.fail(this.#failure);
       // `reply.fail` has no way to say which step failed. So build the error that it would produce, add the step's
@@ -84,10 +130,11 @@ export class TaskTransport implements Transport {
     if (payload.logs && !this.#hasRecords) return;
 
     if (action === "stream_chunk" && !payload.records) {
-      const { content, kind, metadata, part } = payload;
-      const bytes = Buffer.byteLength(stringify("The chunk", { content, kind, metadata, part }));
+      const { content, kind, metadata, part, resume } = payload;
+      const chunk = { content, kind, metadata, part, resume };
+      const bytes = Buffer.byteLength(stringify("The chunk", chunk));
       if (bytes <= PART_BYTES_MAX) {
-        reply.partValue({ content, kind, metadata, part });
+        reply.partValue(chunk);
         return reply.pace(bytes);
       }
     }
@@ -101,13 +148,6 @@ export class TaskTransport implements Transport {
     // If Muster has cancelled the event, the request is not sent. Do not return until the handler has been interrupted,
     // because otherwise the handler would assume that its step was stored, and would start the next one.
     if (!this.#reply.isOpen) return this.#interrupting;
-
-    // The server drops a chunk whose idempotency key it has already seen. Normally, each attempt at a task numbers its
-    // keys from 1. But a task that was sent directly to the agent can run again without getting a new attempt number,
-    // and would then repeat its earlier keys. So use a random key.
-    await sendByRest(this.api, action, {
-      ...payload,
-      idempotency_key: action === "stream_chunk" ? randomUUID() : undefined,
-    });
+    await sendByRest(this.api, action, payload);
   }
 }

@@ -682,7 +682,7 @@ export function createWorkerTask(attempt: Attempt): WorkerTask<unknown> {
     options: fields.options ?? {},
     files: filesOf(input),
     get attempt() {
-      return attempt.claim.attempt ?? 1;
+      return attempt.claim.attempt;
     },
     user: attempt.hasUntrustedUser ? null : clientUser.id,
     claims: attempt.hasUntrustedUser ? {} : clientUser.claims,

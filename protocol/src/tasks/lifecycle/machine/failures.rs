@@ -129,6 +129,14 @@ pub(super) fn record_reported_error(
     state.last_error = Some(error.clone());
 }
 
+/// Records an error that may be due to code which does not match the task's step records.
+pub(super) fn record_mismatch(state: &mut JobState, now: Timestamp, claim: JobClaim, error: &Json) {
+    record_reported_error(state, now, claim, error);
+    if let Some(failed) = state.failed_attempts.last_mut() {
+        failed.has_diverged = true;
+    }
+}
+
 /// Adds the newest attempt to the list of failed attempts. `description` says what the worker did,
 /// as in "did not renew its lease".
 pub(super) fn record_failed_attempt(
@@ -163,6 +171,7 @@ pub(super) fn record_failed_attempt(
         reason,
         message,
         other_suspects: lost_with,
+        has_diverged: false,
     });
 }
 
@@ -204,7 +213,7 @@ pub(super) fn retry_or_give_up(
     reason: ClaimEndReason,
     retry_at: Timestamp,
 ) {
-    if state.tries_used() >= state.policy.tries_max {
+    if !state.has_tries_left() {
         let cause = "the task has used all of its tries";
         let ended_by = (reason == ClaimEndReason::Failed).then_some(claim.agent);
         ending::end_as_dead_letter(state, effects, now, TRIES_EXHAUSTED, cause, ended_by);

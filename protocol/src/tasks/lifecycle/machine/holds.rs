@@ -1,12 +1,11 @@
 //! Holds and releases tasks. See [`crate::tasks::record::task_hold`].
 
-use super::{claims, ending, failures};
+use super::claims;
 use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::json::Json;
 use crate::base::time::Timestamp;
 use crate::tasks::lifecycle::event::{ClaimEndReason, JobEffect};
 use crate::tasks::lifecycle::state::{JobClaim, JobPhase, JobState};
-use crate::tasks::record::TaskOutcome;
 use crate::tasks::record::task_hold::{Divergence, HoldCause, TaskHold, not_held_error};
 
 /// Once a task has forgotten some of the processes that do not match, they could claim it in turn
@@ -23,22 +22,21 @@ pub(super) struct Mismatch<'a> {
     pub is_from_seller: bool,
 }
 
-/// Holds the task, or fails it if no other code could match, or if the worker is strict.
-pub(super) fn hold_or_fail(
+/// Returns whether a mismatch holds the task. It does not if no other code could match, or if the
+/// worker is strict.
+pub(super) fn may_hold(state: &JobState) -> bool {
+    !state.is_strict && state.has_step_records() && state.processes.may_other_code_match()
+}
+
+/// Holds the task for another process, and gives it back the tries that mismatches have used.
+pub(super) fn hold_for_mismatch(
     state: &mut JobState,
     effects: &mut Vec<JobEffect>,
     now: Timestamp,
     claim: JobClaim,
     mismatch: &Mismatch<'_>,
 ) {
-    let may_hold =
-        !state.is_strict && state.has_step_records() && state.processes.may_other_code_match();
-    if !may_hold {
-        failures::record_reported_error(state, now, claim, mismatch.error);
-        let outcome = TaskOutcome::failed(mismatch.error.clone());
-        return ending::end(state, effects, now, outcome, Some(claim.agent));
-    }
-
+    state.failed_attempts.retain(|failed| !failed.has_diverged);
     let cause = mismatch.divergence.cloned().map(HoldCause::ReplayDiverged);
     let since = set_cause(state, now, cause);
     // If the deadline ends the hold, the task's error quotes this one. A buyer must not learn the cause.

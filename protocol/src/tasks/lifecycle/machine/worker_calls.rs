@@ -289,18 +289,7 @@ impl IncomingCall {
             } => {
                 failures::record_reported_error(state, now, claim, error);
                 if retry.unwrap_or(!has_named_provider) {
-                    state.claim = None;
-                    let delay_ms =
-                        retry_in_ms.unwrap_or_else(|| failures::backoff_ms(state, self.jitter));
-                    let retry_at = now.plus_ms(delay_ms);
-                    failures::retry_or_give_up(
-                        state,
-                        effects,
-                        now,
-                        claim,
-                        ClaimEndReason::Failed,
-                        retry_at,
-                    );
+                    self.retry_after_error(state, effects, claim, *retry_in_ms);
                 } else {
                     let outcome = TaskOutcome::failed(error.clone());
                     ending::end(state, effects, now, outcome, Some(claim.agent));
@@ -308,6 +297,8 @@ impl IncomingCall {
             }
             WorkerAction::Diverge {
                 error,
+                retry,
+                retry_in_ms,
                 divergence,
                 is_from_seller,
             } => {
@@ -316,7 +307,16 @@ impl IncomingCall {
                     divergence: divergence.as_deref(),
                     is_from_seller: *is_from_seller,
                 };
-                holds::hold_or_fail(state, effects, now, claim, &mismatch);
+                failures::record_mismatch(state, now, claim, error);
+                let may_try_again = *retry && state.has_tries_left();
+                if holds::may_hold(state) && !may_try_again {
+                    holds::hold_for_mismatch(state, effects, now, claim, &mismatch);
+                } else if *retry {
+                    self.retry_after_error(state, effects, claim, *retry_in_ms);
+                } else {
+                    let outcome = TaskOutcome::failed(error.clone());
+                    ending::end(state, effects, now, outcome, Some(claim.agent));
+                }
             }
             WorkerAction::GiveUp(error) => {
                 failures::record_reported_error(state, now, claim, error);
@@ -353,6 +353,20 @@ impl IncomingCall {
                 failures::retry_or_give_up(state, effects, now, claim, ClaimEndReason::Failed, now);
             }
         }
+    }
+
+    fn retry_after_error(
+        &self,
+        state: &mut JobState,
+        effects: &mut Vec<JobEffect>,
+        claim: JobClaim,
+        retry_in_ms: Option<i64>,
+    ) {
+        state.claim = None;
+        let delay_ms = retry_in_ms.unwrap_or_else(|| failures::backoff_ms(state, self.jitter));
+        let retry_at = self.now.plus_ms(delay_ms);
+        let reason = ClaimEndReason::Failed;
+        failures::retry_or_give_up(state, effects, self.now, claim, reason, retry_at);
     }
 
     /// Stores the data in a wait request and asks the request's questions. Then parks the task, if

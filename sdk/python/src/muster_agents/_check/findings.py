@@ -18,6 +18,7 @@ from .._shared.errors import (
     NotFound,
     ReplayDiverged,
     Retry,
+    RetryLater,
     StrictStop,
     Unauthorized,
     Unavailable,
@@ -123,13 +124,23 @@ def _judge_error(
 
     step = unreached[0]["name"] if unreached else None
     location = f"before {_describe_record(unreached[0])}" if unreached else "after its recorded operations"
-    problem = f"The handler raises {type(error).__name__} {location}: {error}"
+    outcome = _outcome_of_raising(attempt, error, is_strict)
+    problem = f"The handler raises {type(error).__name__} {location}, so the task would {outcome}: {error}"
     # The new code is not always to blame. The task may be waiting for a retry because the old code raised the
     # same error at the same point.
     is_new = unreached or attempt.stopped_scopes or isinstance(error, Fatal)
     if is_new and not isinstance(error, Retry):
         return Finding("diverges", "raises", step, problem, _NEW_VERSION_ADVICE)
     return Finding("unchecked", "raises", step, problem, "Check whether the old code raises the same error.")
+
+
+def _outcome_of_raising(attempt: CheckAttempt, error: BaseException, is_strict: bool) -> str:
+    if isinstance(error, Fatal):
+        return "fail"
+    if isinstance(error, RetryLater):
+        return "wait"
+    is_held = not is_strict and attempt.replay.recorded_path_of(attempt.replay.root).skipped_effects()
+    return f"use its tries and {'be held' if is_held else 'fail'}"
 
 
 def _error_at_end(attempt: CheckAttempt) -> Exception | None:

@@ -394,6 +394,7 @@ async def _fail(attempt: Attempt, error: BaseException) -> None:
     if is_mismatch(error):
         raise error
 
+    skipped = attempt.replay.recorded_path_of(attempt.replay.root).skipped_effects()
     blame = attempt.replay.failures.prepare_retry(error, attempt.replay.root)
     failed = blame.failed[0] if blame.failed else Record()
     # The task may be retried, unless the error is fatal or the failed step has used up its own retries.
@@ -416,4 +417,6 @@ async def _fail(attempt: Attempt, error: BaseException) -> None:
         retry=retry,
         retry_in_ms=_as_delay(error.after_ms) if isinstance(error, Retry) else None,
         exhausted=retry and state_of(failed).get("exhausted", False),
+        # Earlier attempts got past this point, so the error may be due to a deploy.
+        diverged=retry and bool(skipped) and not blame.failed,
     )

@@ -365,8 +365,9 @@ impl Replay {
     pub fn prepare_retry(&mut self, cause: &Error, outer: &str) -> Blame {
         self.excuse_owing_failures(outer);
         let is_replaying = self.scope(outer).is_replaying;
+        let skips_effects = !self.recorded_path(outer).skipped_effects().is_empty();
         self.failures
-            .prepare_retry(&mut self.records, cause, outer, is_replaying)
+            .prepare_retry(&mut self.records, cause, outer, is_replaying, skips_effects)
     }
 
     fn matcher(&mut self, parent: &str, identity: &OperationIdentity) -> &mut RecordMatcher {

@@ -24,7 +24,11 @@ struct Failure {
 }
 
 /// Says why a try has failed.
+#[derive(Default)]
 pub struct Blame {
+    /// Whether the scope's own code has failed before it reached its recorded steps and calls. Earlier
+    /// attempts got further, so the error may be due to a deploy.
+    pub has_diverged: bool,
     /// The keys of the failed operations, starting with those that led to the try's error.
     pub failed: Vec<String>,
     /// The keys of the steps and calls that completed after those failures. They may be cleanup
@@ -162,12 +166,13 @@ impl Failures {
         cause: &Error,
         outer: &str,
         is_replaying: bool,
+        skips_effects: bool,
     ) -> Blame {
         let blamed = self.take_blamed(cause, outer);
-        if !blamed
+        let is_explained = blamed
             .iter()
-            .any(|failure| cause.stems_from(&failure.error))
-        {
+            .any(|failure| cause.stems_from(&failure.error));
+        if !is_explained && !skips_effects {
             flag_optional_steps(records, outer);
         }
 
@@ -191,6 +196,7 @@ impl Failures {
         }
 
         let blame = Blame {
+            has_diverged: skips_effects && blamed.is_empty(),
             later: self.completed_after(records, &blamed),
             failed_later: self.failed_after(records, &blamed),
             failed: blamed.into_iter().map(|failure| failure.key).collect(),

@@ -35,6 +35,7 @@ use crate::worker::operations::race_order::UNPOLLED_MS_MAX;
 use crate::worker::operations::timers::{extend_deadline, is_stalled};
 use crate::worker::operations::{handover, turn_states};
 use crate::worker::replay::engine::GoingOn;
+use crate::worker::replay::failures::Blame;
 use crate::worker::replay::records::{ROOT, RecordKind};
 use crate::worker::replay::scope::Wait;
 use crate::worker::replay::stops::is_mismatch;
@@ -92,10 +93,10 @@ enum ClaimEnd {
     Ended(HandlerEnd),
 }
 
-/// How the handler ended, and the key of the step that caused its failure, if any.
+/// How the handler ended, and what caused its failure, if it has failed.
 pub struct HandlerEnd {
     outcome: HandlerOutcome,
-    failed_step: Option<String>,
+    blame: Blame,
 }
 
 pub struct Supervisor<'a> {
@@ -189,7 +190,7 @@ impl Supervisor<'_> {
     /// Completes, fails, parks or releases the task.
     pub async fn finish(&self, ended: Result<HandlerEnd>) -> Result {
         match async { self.report(ended?).await }.await {
-            Err(error) => self.fail(&error.into_fatal(), None).await,
+            Err(error) => self.fail(&error.into_fatal(), &Blame::default()).await,
             reported => reported,
         }
     }
@@ -245,7 +246,7 @@ impl Supervisor<'_> {
     /// Checks how the handler has ended, and updates the records for the next attempt.
     async fn conclude(&self, mut outcome: HandlerOutcome) -> Result<HandlerEnd> {
         let attempt = self.attempt;
-        let mut failed_step = None;
+        let mut blame = Blame::default();
         match &outcome {
             HandlerOutcome::Returned(Ok(_)) => {
                 let going_on = attempt.state.lock().replay.go_on_with_return(ROOT)?;
@@ -258,19 +259,19 @@ impl Supervisor<'_> {
                     warn_of_unread_messages(attempt).await;
                 }
             }
-            HandlerOutcome::Returned(Err(error)) => failed_step = self.prepare_retry(error).await?,
+            HandlerOutcome::Returned(Err(error)) => blame = self.prepare_retry(error).await?,
             HandlerOutcome::Waiting(_) | HandlerOutcome::Stopped => {}
         }
 
         Ok(HandlerEnd {
             outcome,
-            failed_step,
+            blame,
         })
     }
 
     /// Marks the steps that caused the handler's error as failed, so that the next try runs them
-    /// again. Returns the key of the first of those steps.
-    async fn prepare_retry(&self, error: &Error) -> Result<Option<String>> {
+    /// again.
+    async fn prepare_retry(&self, error: &Error) -> Result<Blame> {
         let attempt = self.attempt;
         before_failing(attempt, ROOT, error)?;
         let (blame, is_exhausted) = attempt.change(|AttemptState { replay, .. }| {
@@ -284,7 +285,7 @@ impl Supervisor<'_> {
             before_next_try(attempt, &blame, error)?;
             await_unfinished_steps(attempt).await?;
         }
-        Ok(blame.failed.into_iter().next())
+        Ok(blame)
     }
 
     async fn time_out(&self) -> Error {
@@ -518,7 +519,7 @@ impl Supervisor<'_> {
         &self,
         HandlerEnd {
             outcome,
-            failed_step: failed,
+            blame,
         }: HandlerEnd,
     ) -> Result {
         let attempt = self.attempt;
@@ -533,7 +534,7 @@ impl Supervisor<'_> {
                     .send("release", json!({ "wake_at_first": true, "sleep_ms": ms }))
                     .await
             }
-            HandlerOutcome::Returned(Err(error)) => self.fail(&error, failed).await,
+            HandlerOutcome::Returned(Err(error)) => self.fail(&error, &blame).await,
             HandlerOutcome::Waiting(release) => attempt.send("release", release).await,
             HandlerOutcome::Stopped => {
                 let mut sleep_ms = attempt.state.lock().sleep_ms;
@@ -581,7 +582,7 @@ impl Supervisor<'_> {
         attempt.send("complete", json!({ "output": output })).await
     }
 
-    async fn fail(&self, error: &Error, failed: Option<String>) -> Result {
+    async fn fail(&self, error: &Error, blame: &Blame) -> Result {
         let attempt = self.attempt;
         let has_diverged = is_mismatch(error);
         let outcome = if has_diverged {
@@ -595,13 +596,13 @@ impl Supervisor<'_> {
             attempt.number()
         ));
 
-        let step = failed.and_then(|key| {
+        let step = blame.failed.first().and_then(|key| {
             attempt
                 .state
                 .lock()
                 .replay
                 .records
-                .get(&key)
+                .get(key)
                 .map(|record| (record.name.clone(), record.state.exhausted))
         });
         let (name, is_exhausted) = step.unzip();
@@ -610,10 +611,10 @@ impl Supervisor<'_> {
         let name = name.or(error.known_details().refused_step);
         let failure = json!({
             "error": error.to_failure_report(name),
-            "retry": !error.is_fatal(),
+            "retry": !error.is_fatal() && !has_diverged,
             "retry_in_ms": error.retry_after_ms().map(|ms| ms.min(DELAY_MS_MAX)),
             "exhausted": is_exhausted == Some(true) && !error.is_fatal(),
-            "diverged": has_diverged,
+            "diverged": has_diverged || blame.has_diverged && !error.is_fatal(),
         });
         attempt.send("fail", failure).await
     }

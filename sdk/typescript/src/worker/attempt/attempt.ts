@@ -104,9 +104,9 @@ export const warn = (text: string): void => currentContext.exit(() => console.wa
 
 export class Attempt {
   task!: TaskView;
-  claim!: { task_id: string; attempt: number | undefined };
+  claim!: { task_id: string; attempt: number };
   readonly conversation: string | null;
-  readonly keySeed: string | undefined;
+  readonly keySeed: string;
   hasEarlierOutput = false;
   hasBudget = false;
   /** True if a different worker ran the task's previous attempt, or the conversation's previous turn. */
@@ -174,7 +174,6 @@ export class Attempt {
   sleepMs: number | undefined;
   readonly #budgetCheckedUntil: number;
   readonly #isReplay: boolean;
-  readonly #recordsError: Error | undefined;
   #unloadedClaim: Claim | undefined;
   #serverOffsetMs = 0;
   /** How many requests that need the claim are in flight. */
@@ -206,8 +205,7 @@ export class Attempt {
     this.hasMoved = claim.moved ?? false;
     this.hasUntrustedUser = claim.has_untrusted_user ?? false;
     this.#budgetCheckedUntil = claim.has_room ? performance.now() + CLAIM_BUDGET_CHECK_MS : 0;
-    this.#isReplay = (claim.attempt ?? 1) > 1 || Boolean(claim.records);
-    this.#recordsError = claim.recordsError;
+    this.#isReplay = claim.attempt > 1 || Boolean(claim.records);
     this.outcomes = new Outcomes(this);
     this.#unloadedClaim = claim;
   }
@@ -245,7 +243,7 @@ export class Attempt {
     this.seen = {};
     this.hasEarlierOutput = last_seq > 0;
     this.hasBudget = check_budget;
-    this.replay.attempt = attempt ?? 1;
+    this.replay.attempt = attempt;
     this.#progressAt = performance.now();
     this.#serverOffsetMs = serverOffsetMs((task as { updated_at?: string }).updated_at, this.transport.clockLeadMs);
   }
@@ -346,7 +344,6 @@ export class Attempt {
     const { replay } = this;
     const parent = within ?? this.scope();
     checkedName(operation.name);
-    if (this.#recordsError) this.stop(this.#recordsError);
     if (this.isFailing && parent === replay.root) throw new Interrupted();
 
     const isStartDeterministic = this.#isStartDeterministic;

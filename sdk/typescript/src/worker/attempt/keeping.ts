@@ -9,6 +9,8 @@ import type { Attempt } from "./attempt.js";
 
 /** How often a task that has to wait in its slot asks the server about its waits. */
 const POLL_MS = 5_000;
+/** The server's limit on the parked tasks that one connection keeps in memory. */
+export const KEPT_MAX = 5_000;
 
 export class Keeping {
   /** True from just before the task is parked until the handler may continue. */

@@ -216,11 +216,8 @@ async function waitInsideStep(attempt: Attempt): Promise<void> {
 
 /** Returns the request that parks a task whose handler will be replayed. */
 function prepareToDrop(attempt: Attempt): Fields {
-  const { replay, claim } = attempt;
+  const { replay } = attempt;
   replay.checkWaits();
-  // A task that was sent directly to an agent has no numbered attempts, so only a restart can remove its output.
-  if (claim.attempt === undefined && replay.isPartlyStreamed) replay.written.markOutdated();
-
   const request = parkingRequest(attempt);
   return replay.written.isOutdated ? { ...request, sleep_ms: 0 } : request;
 }
@@ -376,6 +373,7 @@ async function fail(attempt: Attempt, error: unknown): Promise<void> {
   if (isMismatch(error)) throw error;
 
   const { replay } = attempt;
+  const { hasSkippedEffects } = replay.pathOf(replay.root);
   // Mark the failed operations, so that the next try runs them again. `failed[0]` is the operation that threw `error`,
   // if any. Its `exhausted` flag means that another try is pointless, for example because the step has used all its
   // retries.
@@ -404,5 +402,7 @@ async function fail(attempt: Attempt, error: unknown): Promise<void> {
     retry: !isFatal(error),
     retry_in_ms: error instanceof Retry ? asDelay(error.afterMs) : undefined,
     exhausted: failed[0]?.state?.exhausted && !isFatal(error) ? true : undefined,
+    // Earlier attempts got past this point, so the error may be due to a deploy.
+    diverged: (hasSkippedEffects && failed.length === 0 && !isFatal(error)) || undefined,
   });
 }

@@ -46,20 +46,16 @@ export interface Transport {
 
 export interface Claim {
   task: TaskView;
-  attempt: number | undefined;
+  attempt: number;
   // The sequence number of the last chunk in the task's output stream, or 0 if the stream is empty.
   last_seq: number;
-  /** The value from which the steps' idempotency keys are derived. Without it, the keys are random. */
-  key_seed?: string | undefined;
+  /** The value from which the steps' idempotency keys are derived. */
+  key_seed: string;
   /** True if this process parked the task with `keep`, and no other process has had the task since. */
   is_kept?: boolean | undefined;
   // The progress that was saved in a single document, instead of one record for each step.
   checkpoint?: { state: Checkpoint | null } | null | undefined;
   records?: RecordPage | undefined;
-  /**
-   * Set if the task's step records could not be read. No operation may then run, because it could repeat finished work.
-   */
-  recordsError?: Error;
   conversation?: string | undefined;
   check_budget?: boolean | undefined;
   /** True if the server checked the task's budgets when it granted the claim, and found none of them spent. */

@@ -221,16 +221,6 @@ export function call(
   rawInput: unknown,
   { id: givenId, stream, ...rest }: CallOptions,
 ): Promise<unknown> {
-  // If the child's worker dies, the output that was copied from the child must be removed from the parent's stream.
-  // Only a new attempt of the parent can do that. A task that was sent directly to an agent never gets a new attempt,
-  // so such a task cannot use `stream`.
-  if (stream && attempt.claim.attempt === undefined) {
-    throw new Fatal(
-      "the `stream` option works only in queued tasks. This task was sent directly to the agent, so " +
-        "remove `stream` from task.call()",
-    );
-  }
-
   const { target, type, options, recordedAs } = resolveTarget(callee, rest);
 
   function operationFor({ id, input }: { id: string | undefined; input: unknown }): Operation & { digest: string } {

@@ -509,7 +509,6 @@ export async function idempotencyKey(attempt: Attempt): Promise<string> {
 
 /** Returns a UUID that stays the same even if the server loses the task's records. */
 function deriveKey({ keySeed }: Attempt, { key, operation }: Scope): string {
-  if (keySeed === undefined) return randomUUID();
   const hex = createHash("sha256")
     .update(JSON.stringify([keySeed, key, operation.digest]))
     .digest("hex");

@@ -116,7 +116,7 @@ export class Failures {
     const unhandled = new Set([...causes, ...candidates.filter(isLatest)]);
     if (causes.length === 0) {
       this.#flagVaryingPath(inside.filter(({ scope }) => scope.parent === outer));
-      this.#flagOptionalSteps(outer);
+      if (!outer.recordedPath?.hasSkippedEffects) this.#flagOptionalSteps(outer);
     }
 
     const movedScopes = new Set([outer.key]);

@@ -14,6 +14,7 @@ import type { TaskType } from "../../client/typed/task-type.js";
 import { type Fields, isFields, type Json, type TaskView } from "../../client/values.js";
 import { Attempt } from "../attempt/attempt.js";
 import { now } from "../attempt/clock.js";
+import { KEPT_MAX } from "../attempt/keeping.js";
 import { Channel, type ChannelListener, SILENCE_MS } from "./channel.js";
 import { checkedJson } from "../replay/encoding.js";
 import { isMismatch } from "../stops.js";
@@ -50,8 +51,6 @@ const RENEW_MS = 3_000;
 const SHUTDOWN_REPLY_MS = 1_000;
 const REJOIN_POLL_MS = 100;
 const STICKY_MS = 30_000;
-/** The server's limit on the parked tasks that one connection keeps in memory. */
-const KEPT_MAX = 5_000;
 
 /**
  * A function that processes a task. The return value becomes the result of the task. If the function is a generator,
@@ -416,7 +415,7 @@ export class Consumer implements Transport, ChannelListener {
 
   #revoke(taskId: string | undefined, lastAttempt: number | undefined, reason?: string): void {
     const attempt = this.#attemptsByTaskId.get(taskId) ?? keptAttempts.get(taskId);
-    if (!attempt || Number(attempt.claim.attempt) > Number(lastAttempt)) return;
+    if (!attempt || attempt.claim.attempt > Number(lastAttempt)) return;
     attempt.interrupt(reasonOfRevocation(reason), { isLost: true });
     consumerOf(attempt).#freeSlot(attempt);
   }
