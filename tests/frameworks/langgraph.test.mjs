@@ -6,7 +6,7 @@ import { pytest } from "./lib/pytest.mjs";
 
 const FILES = [
   "tests/frameworks/python/test_langgraph_edges.py",
-  "tests/frameworks/python/test_langgraph_marks.py",
+  "tests/frameworks/python/test_langgraph_publishing.py",
   "tests/frameworks/python/test_langgraph_patterns.py",
   "tests/frameworks/python/test_langgraph_providers.py",
   "tests/frameworks/python/test_langgraph_runs.py",

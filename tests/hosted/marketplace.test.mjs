@@ -33,6 +33,9 @@ async function customerOf(world) {
   };
 }
 
+/** The lowest value that Muster allows. */
+const QUIET_MS = 10_000;
+
 const runsOf = (task, hosts) =>
   hosts.flatMap(({ logs }) => logs.split("\n")).filter((line) => line === `task ${task.id} at default`).length;
 
@@ -62,6 +65,32 @@ describe("hosted agents in the marketplace", { concurrency: 2 }, () => {
     await customer.outcome(task, "completed");
   });
 
+  test("a rule limits how many addressed tasks run at once", async () => {
+    const { server, owner, agent } = world;
+    await server.ok("PUT", "/api/v1/rules/one", { token: owner.token, body: { match: { kind: "one" }, running: 1 } });
+    const order = (input) =>
+      customer.ask("POST", "/tasks", { provider_agent_id: agent.id, capability: "code", input, tags: { kind: "one" } });
+    const first = await order({ how: "hang" });
+    await customer.outcome(first, "in_progress");
+    const second = await order({});
+    await becomes(async () => (await customer.ask("GET", `/tasks/${second.id}`)).held_by, "one");
+    await customer.ask("POST", `/tasks/${first.id}/cancel`, {});
+    assert.equal((await customer.outcome(second, "completed")).warnings, undefined);
+  });
+
+  test("addressed tasks need none of the class's slots, and may be silent for longer than `quiet_ms`", async (t) => {
+    const own = await World.ofTest(t);
+    const client = await customerOf(own);
+    await own.host("provider.mjs");
+    const order = { provider_agent_id: own.agent.id, capability: "code", input: { how: "hang" }, quiet_ms: QUIET_MS };
+    const tasks = await Promise.all(Array.from({ length: 11 }, () => client.ask("POST", "/tasks", order)));
+    await until("all tasks run", () => tasks.every((task) => runsOf(task, [own.hosting]) === 1));
+
+    const shared = await client.ask("POST", "/tasks", { ...order, provider_agent_id: undefined, tries_max: 1 });
+    await client.outcome(shared, "failed");
+    for (const task of tasks) assert.equal((await client.outcome(task, "in_progress")).attempt, 1);
+  });
+
   test("Muster checks rules and budgets for a host that has no steps, such as one in Rust", async () => {
     const { server, owner } = world;
     const provider = await server.agent({ owner });
@@ -77,7 +106,7 @@ describe("hosted agents in the marketplace", { concurrency: 2 }, () => {
     const usage = { id: "all", amounts: { cost: "1" } };
     await server.ok("POST", `/api/v1/tasks/${first.id}/usage`, { key: provider.key, body: usage });
     say({ t: "done", i, n });
-    assert.equal((await customer.outcome(first, "completed")).warnings[0].code, "rule_not_enforced");
+    assert.equal((await customer.outcome(first, "completed")).warnings, undefined);
 
     const second = await customer.outcome(await customer.ask("POST", "/tasks", order), "failed");
     assert.equal(second.error.type, "budget_spent");
@@ -182,7 +211,7 @@ describe("hosted agents in the marketplace", { concurrency: 2 }, () => {
     await becomes(early.seesOnline, false);
   });
 
-  test("a host that cannot read step records repeats no step, and still continues a task without steps", async (t) => {
+  test("a host whose key cannot read gets the step records with its task", async (t) => {
     const own = await World.ofTest(t);
     const { api_key } = await own.server.ok("POST", `/api/v1/agents/${own.agent.id}/credentials`, {
       key: own.agent.key,
@@ -195,7 +224,7 @@ describe("hosted agents in the marketplace", { concurrency: 2 }, () => {
     await until("both tasks hang", () => [paying, plain].every((task) => task.contents().includes("first")));
     await first.kill();
     const second = await own.host("provider.mjs");
-    assert.match((await buyer.outcome(paying, "failed")).error.message, /`read` scope/);
+    await buyer.outcome(paying, "completed");
     assert.doesNotMatch(second.logs, /^paid /m);
     await buyer.outcome(plain, "completed");
   });
@@ -212,8 +241,9 @@ describe("hosted agents in the marketplace", { concurrency: 2 }, () => {
     await until("onNotice hangs", () => hosts.some(({ logs }) => logs.includes('"endless"')));
     await (await until("its host is known", () => hosts.find(({ logs }) => logs.includes(`task ${long.id}`)))).kill();
     const { output, warnings } = await busy.outcome(long, "completed");
-    assert.deepEqual([output, warnings.map(({ code }) => code)], [{ again: true }, ["output_not_taken_back"]]);
-    await becomes(long.contents, ["first", "again"]);
+    assert.deepEqual([output, warnings], [{ again: true }, undefined]);
+    await becomes(long.contents, ["first", "", "again"]);
+    assert.equal(long.chunks()[1].kind, "restart");
     for (const task of tasks) assert.equal(runsOf(task, hosts), 1);
     await until("the repeat is logged", () => hosts.some(({ logs }) => logs.includes("the event new_message again")));
   });
@@ -224,11 +254,11 @@ describe("hosted agents in the marketplace", { concurrency: 2 }, () => {
     await own.host("provider.mjs");
     const task = await unlucky.order({ how: "hang", always: true });
     for (let given = 1; given <= 3; given += 1) {
-      await becomes(() => task.contents().length, given);
+      await becomes(() => task.contents().filter(Boolean).length, given);
       await own.hosting.kill();
       await own.host("provider.mjs");
     }
     await unlucky.outcome(task, "failed");
-    assert.deepEqual(task.contents(), ["first", "again", "again"]);
+    assert.deepEqual(task.contents().filter(Boolean), ["first", "again", "again"]);
   });
 });

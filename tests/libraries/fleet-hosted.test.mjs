@@ -24,7 +24,7 @@ class Broker extends Agent {
   onError() {}
 }
 
-test("a hosted agent negotiates, hires, messages and charges, and says when it cannot relay a stream", async (t) => {
+test("a hosted agent negotiates, hires, messages and charges, and relays a stream", async (t) => {
   const muster = await TestServer.start();
   Object.assign(process.env, muster.env);
   // The test server is `muster dev`, which accepts a class without an access rule.
@@ -47,5 +47,5 @@ test("a hosted agent negotiates, hires, messages and charges, and says when it c
   for await (const piece of task.textStream()) text += piece;
   assert.deepEqual([text, notes], ["tides", ["thanks"]]);
   assert.deepEqual([await muster.balance(), await muster.balance(writer)], ["7.75", "3"]);
-  await assert.rejects((await submit("stream")).result(), /sent directly to the agent, so remove `stream`/);
+  assert.deepEqual(await Array.fromAsync((await submit("stream")).textStream()), ["tides"]);
 });

@@ -29,6 +29,7 @@ asyncio.run(main())`,
 @worker.task('script', version=1)
 def script(task):
   raise NotFound('No such task', 'not_found')`,
+      raises: "worker.task('script', version=1)(lambda task: misspelt)",
       exits: "raise SystemExit(0)",
     },
   },
@@ -38,6 +39,7 @@ def script(task):
     file: "worker.ts",
     head: "import { Worker } from 'muster-agents';\nconst worker: Worker = new Worker();\nconsole.log('loading');\n",
     endings: {
+      raises: "worker.task('script', { version: 1 }, () => misspelt);",
       hangs: "worker.task('script', { version: 2, continues: [1] }, () => new Promise(() => {}));",
       otherVersion:
         "if (process.argv[1] === import.meta.filename) worker.task('script', { version: 2 }, () => {}).run();",
@@ -174,6 +176,8 @@ describe("the check of parked tasks", { concurrency: 2, timeout: 300_000 }, () =
       assert.match(several.out, /^script: would diverge\n {2}The task would be held: .* did not reach .*'a'.*\n.*\n/);
       const summary = "1 parked: 1 would diverge, 0 not fully checked, 0 not served, 0 resumed meanwhile, 0 ok";
       assert.ok(several.out.endsWith(`  ${task.id}\n\n${summary}\n`), several.out);
+      const raises = await check(endings.raises);
+      assert.match(raises.out, /before the recorded step 'a', so the task would use its tries and be held: .*misspelt/);
       const hangs = await check(endings.hangs, ["--timeout", "0.1"]);
       assert.equal(hangs.code, 0, hangs.err);
       assert.match(hangs.out, /not fully checked\n {2}The handler did not reach the recorded step 'a' in time/);

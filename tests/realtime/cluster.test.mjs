@@ -43,6 +43,27 @@ describe("/v1 on a cluster", () => {
     assert.deepEqual(updatedApp.agents.sort(), agentIds.sort());
   });
 
+  test("a message that is sent to all nodes with one key arrives once, without history and directly", async () => {
+    const post = (node, path, data, idempotencyKey = data) =>
+      app.call("POST", path, { data, idempotencyKey }, { at: node });
+    assert.equal((await post(world.one, "/peers/once/send", "a")).body.error, "peer_not_found");
+    const page = await peer(world.one, "once");
+    await page.ask({ type: "subscribe", channel: "once" });
+
+    for (const [path, type] of [
+      ["/channels/once/publish", "message"],
+      ["/peers/once/send", "direct"],
+    ]) {
+      for (const data of ["a", "b", "c"]) {
+        const responses = await Promise.all([...world.nodes, ...world.nodes].map((node) => post(node, path, data)));
+        assert.deepEqual(new Set(responses.map(({ status }) => status)), new Set([200]));
+        const frame = await page.next(type);
+        assert.deepEqual([frame.data, frame.seq], [data, undefined]);
+      }
+      assert.equal((await post(world.one, path, "other", "a")).body.error, "idempotency_mismatch");
+    }
+  });
+
   test("a subscriber's first frame lists all peers, and they learn of it before its ack", async () => {
     const there = [];
     for (const [n, node] of [...world.nodes, ...world.nodes].entries()) {

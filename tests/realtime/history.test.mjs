@@ -115,7 +115,11 @@ describe("channels that keep their messages", () => {
     const numbers = [];
     for (const data of ["one", "one", "two"]) numbers.push((await post("kept/header", data)).body.seq);
     assert.deepEqual(numbers, [1, 1, 2]);
-    assert.equal((await post("without-history", 1)).status, 200);
+
+    const reader = await peer("reader");
+    await reader.ask({ type: "subscribe", channel: "without-history" });
+    for (const data of ["one", "one", "two"]) assert.equal((await post("without-history", data)).body.seq, undefined);
+    assert.deepEqual(await hear(reader, 2), ["one", "two"]);
   });
 
   test("the command says when a namespace turns off a feature that its channels had", async () => {
@@ -212,7 +216,6 @@ describe("channels that keep their messages", () => {
     assert.equal(await ask({ type: "subscribe", channel: "later/1", group: "g" }), "not_enabled");
     assert.equal(await ask({ type: "subscribe", channel: "jobs/2", group: "g", since: 1 }), "invalid_request");
     assert.equal((await one.ask({ type: "subscribe", channel: "later/1", since: 1 })).recovered, false);
-    assert.equal((await publish("later/1", 1, { idempotencyKey: "k" })).body.error, "not_enabled");
     assert.equal((await world.app.call("GET", "/channels/later/1/history")).status, 409);
     await world.app.namespace("later", { history_ms: 60_000 });
     for (let n = 1; n <= 3; n += 1) assert.equal((await publish("later/1", n)).body.seq, n);

@@ -83,26 +83,23 @@ describe("channels in the TypeScript library", () => {
     for (let seq = 1; seq <= 270; seq += 1) assert.equal((await read(subscription)).seq, seq);
   });
 
-  test("a request whose outcome is unknown is repeated only if the channel has history", async (t) => {
+  test("a request whose outcome is unknown is repeated", async (t) => {
     const proxy = await proxyOf(t);
     const { client } = await setUp(proxy.url);
-    const cutAtRequest = (number) => {
-      let count = 0;
+    const cutAtNextRequest = () => {
       proxy.passes = (data) => {
         if (data.includes("/api/v1/version")) return true;
-        count += 1;
-        if (count === number) proxy.cut();
-        return count !== number;
+        proxy.passes = () => true;
+        proxy.cut();
+        return false;
       };
     };
 
-    cutAtRequest(1);
+    cutAtNextRequest();
     assert.deepEqual(await client.publish("kept/news", 1), { seq: 1 });
-    // The first request only learns that the channel has no history.
-    cutAtRequest(2);
-    await assert.rejects(client.publish("news", 1), { code: "delivery_unknown" });
-    cutAtRequest(1);
-    await assert.rejects(client.sendToPeer("ada", 1), { code: "delivery_unknown" });
+    cutAtNextRequest();
+    assert.deepEqual(await client.publish("news", 1), { seq: null });
+    cutAtNextRequest();
     await assert.rejects(client.sendToPeer("ada", 1), { name: "NotFound", code: "peer_not_found" });
   });
 

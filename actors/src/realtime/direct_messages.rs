@@ -20,7 +20,7 @@ use std::sync::{Arc, Once};
 use muster_protocol::agents::account::Principal;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::idempotency::{Hash, hash};
-use muster_protocol::base::ids::{AgentId, AppId, TaskId};
+use muster_protocol::base::ids::{AgentId, AppId, MessageId, TaskId};
 use muster_protocol::base::json::Json;
 use muster_protocol::base::text::hex;
 use muster_protocol::messages::message::MessageRequest;
@@ -28,9 +28,11 @@ use muster_protocol::realtime::app::{AppPermission, KeyKind};
 use muster_protocol::realtime::bridge::{DIRECT_MESSAGE_TYPE, agent_of, peer_of};
 use muster_protocol::realtime::frame;
 use muster_protocol::realtime::grant::Grant;
+use muster_protocol::realtime::log::{KeyedMessage, MessageStamp, StoredPublication};
 use muster_protocol::realtime::problem::Problem;
 use muster_protocol::tasks::peer_messages::{PeerMessageTask, SendingPeer, storage_owner_of_peers};
 use muster_protocol::tasks::record::Task;
+use muster_protocol::tasks::record::questions::fingerprint;
 use parking_lot::Mutex;
 use serde::Serialize;
 use tokio::sync::oneshot;
@@ -50,6 +52,8 @@ use crate::services::Core;
 const WAITING_PER_SENDER_MAX: usize = 200;
 /// How many messages of one app may wait for the store on this node.
 const WAITING_PER_APP_MAX: usize = 2_000;
+/// A direct message has no sequence number. Its stored key has this one if the recipient was connected.
+const SEQ_IF_CONNECTED: u64 = 1;
 /// The newest version of the message protocol that needs no signature.
 const UNSIGNED_VERSION: &str = "1.1.0";
 
@@ -73,6 +77,11 @@ pub struct DirectRequest<'a> {
 impl DirectRequest<'_> {
     fn is_anonymous(&self) -> bool {
         self.agent.is_none() && self.grant.key.kind == KeyKind::Publishable
+    }
+
+    fn key_hash(&self) -> Option<Hash> {
+        let parts = [self.to, self.message.from, self.idempotency_key?];
+        Some(hash(&parts.map(str::as_bytes)))
     }
 
     /// Encodes the message for the recipient's connections.
@@ -244,7 +253,63 @@ impl DirectMessages {
         meter: &Arc<AppMeter>,
         request: DirectRequest<'_>,
     ) -> Result<(), Problem> {
-        let is_connected = self.send_to_connections(meter, request)?;
+        let Some(key) = request.key_hash() else {
+            let is_connected = self.send_to_connections(meter, request)?;
+            return self.store_and_wait(meter, request, is_connected).await;
+        };
+
+        let is_connected = self.send_to_connections_once(meter, request, key).await?;
+        let result = self.store_and_wait(meter, request, is_connected).await;
+        if result == Err(Problem::PeerNotFound) {
+            // The sender may try again when the peer has connected.
+            let app = request.grant.key.app;
+            let forgotten = self.core.store.forget_direct_message(app, key).await;
+            forgotten.or(Err(Problem::BackendError))?;
+        }
+        result
+    }
+
+    /// Like [`Self::send_to_connections`], but a repeat is not sent. The result for a repeat is that of
+    /// the first message, so that a message never reaches both a connection and an offline mailbox.
+    async fn send_to_connections_once(
+        &self,
+        meter: &AppMeter,
+        request: DirectRequest<'_>,
+        key: Hash,
+    ) -> Result<bool, Problem> {
+        request.grant.check_action(AppPermission::Send)?;
+        meter.check_message_quota()?;
+
+        let app = request.grant.key.app;
+        let now = self.core.environment.now();
+        let id = MessageId::new(now, self.core.environment.id_entropy());
+        let data_fingerprint = Some(fingerprint(request.message.data));
+        let is_reachable = self.directory.is_reachable(app, request.to);
+        let stamp = MessageStamp {
+            id,
+            seq: if is_reachable { SEQ_IF_CONNECTED } else { 0 },
+            ts: now.unix_ms(),
+        };
+        let message = KeyedMessage {
+            stamp,
+            data_fingerprint,
+        };
+
+        let first = self.core.store.remember_direct_message(app, key, message).await;
+        match first.or(Err(Problem::BackendError))?.outcome_of(id, data_fingerprint) {
+            StoredPublication::New(_) => Ok(is_reachable && self.deliver(meter, request)),
+            StoredPublication::Mismatch(first) if first.seq == SEQ_IF_CONNECTED => Err(Problem::KeyMismatch),
+            // The first message may not have been stored. Storing it again finds out, and is safe.
+            repeat => Ok(repeat.stamp().seq == SEQ_IF_CONNECTED),
+        }
+    }
+
+    async fn store_and_wait(
+        &self,
+        meter: &Arc<AppMeter>,
+        request: DirectRequest<'_>,
+        is_connected: bool,
+    ) -> Result<(), Problem> {
         let Some(agent) = self.agent_to_store_for(meter, request.to, is_connected)? else {
             return Ok(());
         };
@@ -263,9 +328,12 @@ impl DirectMessages {
     ) -> Result<bool, Problem> {
         request.grant.check_action(AppPermission::Send)?;
         meter.check_message_quota()?;
+        Ok(self.deliver(meter, request))
+    }
 
+    fn deliver(&self, meter: &AppMeter, request: DirectRequest<'_>) -> bool {
         if request.is_anonymous() && meter.is_bound() && agent_of(request.to).is_some() {
-            return Ok(false);
+            return false;
         }
 
         let encoded = request.encode();
@@ -276,7 +344,7 @@ impl DirectMessages {
         if is_connected {
             meter.count_message();
         }
-        Ok(is_connected)
+        is_connected
     }
 
     /// Returns the agent for which the message may have to be stored, or `None` if the message is
@@ -340,9 +408,7 @@ fn to_problem(refusal: Refusal) -> Problem {
         (ErrorCode::NotFound | ErrorCode::AgentUnavailable, _) => Problem::PeerNotFound,
         (ErrorCode::LimitReached, _) | (_, 429) => Problem::RecipientBusy,
         (ErrorCode::QuotaExceeded, _) => Problem::QuotaExceeded,
-        (ErrorCode::IdempotencyMismatch, _) => {
-            Problem::Invalid("`idempotencyKey` was already used for a different message.")
-        }
+        (ErrorCode::IdempotencyMismatch, _) => Problem::KeyMismatch,
         (ErrorCode::ChainTooLong, _) => Problem::Invalid(
             "Handlers have answered each other too many times in a row. Make one of them stop \
              replying.",

@@ -150,10 +150,21 @@ impl PeerDirectory {
             .collect()
     }
 
-    /// Sends a direct message to every connection of a peer. Returns whether the peer is connected.
-    pub(super) fn send_direct_message(&self, app: AppId, to: &str, encoded: &Json) -> bool {
+    /// Returns the peer's connections on this node that receive direct messages.
+    fn direct_recipients(&self, app: AppId, to: &str) -> Vec<Arc<dyn PeerHandle>> {
         let mut local_connections = self.find(app, to);
         local_connections.retain(|peer| peer.socket().mode != PeerMode::Listening);
+        local_connections
+    }
+
+    /// Returns whether a direct message would reach a connection of the peer.
+    pub(super) fn is_reachable(&self, app: AppId, to: &str) -> bool {
+        !self.direct_recipients(app, to).is_empty() || self.is_on_other_nodes(app, to)
+    }
+
+    /// Sends a direct message to every connection of a peer. Returns whether the peer is connected.
+    pub(super) fn send_direct_message(&self, app: AppId, to: &str, encoded: &Json) -> bool {
+        let local_connections = self.direct_recipients(app, to);
         let Some(message) = MessageEnvelope::parse(encoded) else {
             return false;
         };

@@ -34,8 +34,8 @@ use crate::ports::environment::Environment;
 use crate::ports::store::storage::ROW_BYTES;
 use crate::queues::Queues;
 
-/// The result of publishing. If the channel has history, a success includes the message's id and
-/// seq.
+/// The result of publishing. If the message or its key was stored, a success includes the message's
+/// stamp.
 pub type PublishResult = Result<Option<StoredPublication>, Problem>;
 
 #[derive(Clone, Copy)]
@@ -129,7 +129,9 @@ impl Publisher {
             history,
             groups: has_groups,
         } = meter.features(channel);
-        if key.is_some() && history.is_none() {
+        // Without history, a message waits for the store only if it has a key. The next message of
+        // the same connection could then overtake it.
+        if key.is_some() && history.is_none() && message.connection_id != 0 {
             return Err(Problem::NotEnabled);
         }
 
@@ -152,13 +154,13 @@ impl Publisher {
             )?;
         }
 
-        if let Some(retention) = history {
+        if history.is_some() || key.is_some() {
             let callback = make_charging_callback();
             let now = self.environment.now();
             let publication = Publication {
                 app,
                 channel: channel_id(app, channel),
-                retention,
+                retention: history,
                 id: MessageId::new(now, self.environment.id_entropy()),
                 now,
                 key: key.map(|key| hash(&[key.as_bytes()])),

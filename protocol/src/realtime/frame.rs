@@ -209,7 +209,7 @@ impl<'a> MessageEnvelope<'a> {
     }
 }
 
-/// Adds a stored message's id, sequence number and time to its envelope, and optionally the channel
+/// Adds a retained message's id, sequence number and time to its envelope, and optionally the channel
 /// name.
 #[must_use]
 pub fn with_stamp(envelope: &Json, stamp: &MessageStamp, channel: Option<&str>) -> Json {
@@ -219,8 +219,10 @@ pub fn with_stamp(envelope: &Json, stamp: &MessageStamp, channel: Option<&str>) 
         out.extend_from_slice(b",\"channel\":");
         write_string(&mut out, channel);
     }
-    out.extend_from_slice(b",\"kept\":");
-    out.extend_from_slice(Json::from_value(stamp).as_bytes());
+    if let Some(stamp) = stamp.if_retained() {
+        out.extend_from_slice(b",\"kept\":");
+        out.extend_from_slice(Json::from_value(&stamp).as_bytes());
+    }
     out.push(b'}');
     Json::from_trusted_bytes(out.into())
 }

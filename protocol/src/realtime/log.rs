@@ -48,18 +48,27 @@ pub fn channel_id(app: AppId, channel: &str) -> ChannelId {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MessageStamp {
     pub id: MessageId,
-    /// The message's number in its channel, starting from 1.
+    /// The message's number in its channel, starting from 1. It is 0 on a channel without history.
     pub seq: u64,
     /// When it was published, in milliseconds since 1970.
     pub ts: i64,
 }
 
-/// A message to store in history.
+impl MessageStamp {
+    /// Returns the stamp if its message is in a history. Otherwise, clients do not see the stamp.
+    #[must_use]
+    pub fn if_retained(self) -> Option<Self> {
+        (self.seq > 0).then_some(self)
+    }
+}
+
+/// A message to store in history, or one whose idempotency key must be stored.
 #[derive(Clone, Debug)]
 pub struct Publication {
     pub app: AppId,
     pub channel: ChannelId,
-    pub retention: HistoryRetention,
+    /// `None` on a channel without history, where only the key and the group copies are stored.
+    pub retention: Option<HistoryRetention>,
     /// The id to give the message, unless it is a duplicate of a stored message.
     pub id: MessageId,
     /// When the message was published.
@@ -137,6 +146,20 @@ pub struct KeyedMessage {
     pub data_fingerprint: Option<u64>,
 }
 
+impl KeyedMessage {
+    /// Returns the outcome of a message with the same key. That message is new if it is this one.
+    #[must_use]
+    pub fn outcome_of(&self, id: MessageId, data_fingerprint: Option<u64>) -> StoredPublication {
+        if self.stamp.id == id {
+            StoredPublication::New(self.stamp)
+        } else if self.data_fingerprint.is_some() && self.data_fingerprint != data_fingerprint {
+            StoredPublication::Mismatch(self.stamp)
+        } else {
+            StoredPublication::Duplicate(self.stamp)
+        }
+    }
+}
+
 /// The stored state that a batch of publications reads and updates.
 #[derive(Debug, Default)]
 pub struct PublicationBatch {
@@ -158,13 +181,7 @@ impl PublicationBatch {
             ..
         } = publication;
         if let Some(original) = key.and_then(|key| self.by_idempotency_key.get(&(*channel, key))) {
-            let has_other_data = original.data_fingerprint.is_some()
-                && original.data_fingerprint != publication.data_fingerprint;
-            return if has_other_data {
-                StoredPublication::Mismatch(original.stamp)
-            } else {
-                StoredPublication::Duplicate(original.stamp)
-            };
+            return original.outcome_of(*id, publication.data_fingerprint);
         }
 
         let position = self.positions.entry(*channel).or_default();
@@ -357,7 +374,7 @@ mod tests {
             group_copies: Vec::new(),
             app: AppId::from_bytes([0; 16]),
             channel: [1; 16],
-            retention: HistoryRetention { messages: 1, ms: 1 },
+            retention: Some(HistoryRetention { messages: 1, ms: 1 }),
             id: MessageId::from_bytes([n; 16]),
             now: Timestamp::from_unix_ms(i64::from(n)),
             key: key.map(|key| [key; 32]),

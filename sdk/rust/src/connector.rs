@@ -137,7 +137,7 @@ impl Connector {
     pub(crate) fn proxy(&self) -> io::Result<Option<&Proxy>> {
         match &self.proxy {
             Ok(proxy) => Ok(proxy.as_deref()),
-            Err(message) => Err(connect_failure(ErrorKind::InvalidInput, message)),
+            Err(message) => Err(io::Error::new(ErrorKind::InvalidInput, message)),
         }
     }
 
@@ -243,37 +243,12 @@ impl Connector {
     }
 }
 
-/// The inner error of a request for which no connection could be opened.
-#[derive(Debug)]
-struct ConnectFailure(String);
-
-impl fmt::Display for ConnectFailure {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
-    }
-}
-
-impl Error for ConnectFailure {}
-
-fn connect_failure(kind: ErrorKind, why: impl fmt::Display) -> io::Error {
-    io::Error::new(kind, ConnectFailure(why.to_string()))
-}
-
-/// Returns whether a request has failed before any part of it was sent.
-pub(crate) fn is_connect_failure(error: &io::Error) -> bool {
-    matches!(error.get_ref(), Some(inner) if inner.is::<ConnectFailure>())
-}
-
 fn to_io_error(error: reqwest::Error) -> io::Error {
     let error = error.without_url();
-    if !error.is_connect() {
-        return describe(&error);
+    if error.is_connect() && error.is_timeout() {
+        return io::Error::new(ErrorKind::TimedOut, "connecting timed out");
     }
-    if error.is_timeout() {
-        return connect_failure(ErrorKind::TimedOut, "connecting timed out");
-    }
-    let cause = describe(&error);
-    connect_failure(cause.kind(), cause)
+    describe(&error)
 }
 
 /// Reduces an error to its first cause. The other errors in the chain only name the layers of the

@@ -22,6 +22,40 @@ async function boundMember(market, { historyMessages = 1_000 } = {}) {
   return { member, app, page, publish };
 }
 
+/**
+ * Lets a step's message arrive while its worker gets no response, and then calls `disturb`. Asserts that the task
+ * completes, and that the message has arrived once.
+ */
+async function assertSentOnce(market, [method, to], disturb) {
+  const { member, page } = await boundMember(market);
+  const isDirect = method === "send_to_peer";
+  if (!isDirect) await page.ask({ type: "subscribe", channel: to });
+  const nextData = async () => (await page.next(isDirect ? "direct" : "message")).data;
+
+  const proxy = await Proxy.before(market.server);
+  market.t.after(() => proxy.end());
+  proxy.passes = (data) => {
+    if (!/POST \/v1\/(peers|channels)\//.test(data)) return true;
+    proxy.passes = () => true;
+    for (const [near, far] of proxy.pairs) far.unpipe(near);
+    return true;
+  };
+  const worker = await member.start({ handlers: [PLAN] }, { MUSTER_URL: proxy.url }).says(/Serving/);
+
+  const task = await member.submit([method, to, "hello"]);
+  assert.equal(await nextData(), "hello");
+  await disturb({ member, proxy, worker });
+  await resultOf(task);
+  await resultOf(await member.submit([method, to, "next"]));
+  assert.equal(await nextData(), "next");
+}
+
+const MESSAGE_TARGETS = [
+  ["send_to_peer", "page"],
+  ["publish", "live/a"],
+  ["publish", "kept/a"],
+];
+
 /** Starts a subscriber behind a proxy. `outage(work)` keeps it disconnected while `work` runs. */
 async function startSubscriber(market, member, channel, options) {
   const proxy = await Proxy.before(market.server);
@@ -142,26 +176,8 @@ export const CENTRAL_CHANNEL_CASES = {
     assert.equal((await page.next("direct")).data.got, "wanted");
   },
 
-  async "a step that sends a message again gives its task a warning"(market) {
-    const { member, page } = await boundMember(market);
-    const proxy = await Proxy.before(market.server);
-    market.t.after(() => proxy.end());
-    proxy.passes = (data) => {
-      if (!data.includes("POST /v1/peers/")) return true;
-      proxy.passes = () => true;
-      proxy.cut();
-      return false;
-    };
-    await member.start({ handlers: [PLAN] }, { MUSTER_URL: proxy.url }).says(/Serving/);
-
-    const task = await member.submit(["send_to_peer", "page", "hello"]);
-    await resultOf(task);
-    assert.equal((await page.next("direct")).data, "hello");
-    const { warnings } = await member.get(`/tasks/${task.id}`);
-    assert.deepEqual(
-      warnings.map(({ code }) => code),
-      ["message_repeated"],
-    );
+  async "a step's message whose response is lost arrives once"(market) {
+    await Promise.all(MESSAGE_TARGETS.map((target) => assertSentOnce(market, target, ({ proxy }) => proxy.cut())));
   },
 
   async "a gap frame from the node becomes a gap"(market) {
@@ -173,32 +189,13 @@ export const CENTRAL_CHANNEL_CASES = {
 };
 
 export const CHANNEL_CASES = {
-  async "a crash during a message gives its task a warning, unless the channel has history"(market) {
-    const warningsAfterCrash = async (instruction) => {
-      const { member } = await boundMember(market);
-      const proxy = await Proxy.before(market.server);
-      market.t.after(() => proxy.end());
-      let hasBegun = false;
-      proxy.passes = (data) => {
-        hasBegun ||= /POST \/v1\/(peers|channels)\//.test(data);
-        return !hasBegun;
-      };
-      const first = await member.start({ handlers: [PLAN] }, { MUSTER_URL: proxy.url }).says(/Serving/);
-
-      const task = await member.submit(instruction);
-      await until("the step has begun", () => hasBegun);
-      await first.kill();
+  async "a step's message arrives once although its worker crashes"(market) {
+    async function crash({ member, proxy, worker }) {
+      await worker.kill();
+      proxy.cut();
       await member.worker(PLAN);
-      await resultOf(task);
-      return (await member.get(`/tasks/${task.id}`)).warnings?.map(({ code }) => code);
-    };
-
-    const codes = await Promise.all([
-      warningsAfterCrash(["send_to_peer", "page", "hello"]),
-      warningsAfterCrash(["publish", "live/a", "hello"]),
-      warningsAfterCrash(["publish", "kept/a", "hello"]),
-    ]);
-    assert.deepEqual(codes, [["message_repeated"], ["message_repeated"], undefined]);
+    }
+    await Promise.all(MESSAGE_TARGETS.map((target) => assertSentOnce(market, target, crash)));
   },
 
   async "without history, a lost connection ends a subscription with an error"(market) {

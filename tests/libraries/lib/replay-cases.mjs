@@ -26,13 +26,19 @@ async function assertStopped(task, code) {
 }
 
 /** Parks the scripts on a worker of the old release, stops that worker, and wakes the tasks. */
-async function parkedBeforeDeploy(project, scripts) {
+async function parkedBeforeDeploy(project, scripts, fields) {
   const old = await project.worker(ONE_SLOT);
-  const tasks = await Promise.all(scripts.map((script) => project.submit([...script, WAIT, noting("after")])));
+  const tasks = await Promise.all(scripts.map((script) => project.submit([...script, WAIT, noting("after")], fields)));
   for (const task of tasks) await project.parked(task);
   await old.kill("SIGTERM");
   for (const task of tasks) await task.notify("go");
   return tasks;
+}
+
+/** Starts a worker of the old release. A hosted agent runs on one host at a time, so its other host must stop. */
+async function rollBack(project, deployed) {
+  await project.worker();
+  if (project.language === "hosted") await deployed.kill("SIGTERM");
 }
 
 export const REPLAY_CASES = {
@@ -134,13 +140,13 @@ export const HOLD_CASES = {
       range(PARKED_RUNS).map(() => [reserve, RENAMED]),
     );
 
-    await project.worker(NEW_RELEASE);
+    const deployed = await project.worker(NEW_RELEASE);
     for (const task of tasks) assert.equal((await holdOf(task)).step, "charge");
     const alerts = () => list(project.server, project.owner, "alerts");
     const alert = await until("the alert", async () => (await alerts()).find(({ type }) => type === "held_tasks"));
     assert.match(alert.message, /"script" are held at the step "charge"/);
 
-    await project.worker();
+    await rollBack(project, deployed);
     for (const task of tasks) {
       await task.result();
       const { cleanups } = await project.get(`/tasks/${task.id}/cleanups`);
@@ -161,7 +167,7 @@ export const HOLD_CASES = {
       ],
     ]);
 
-    await project.worker(NEW_RELEASE);
+    const deployed = await project.worker(NEW_RELEASE);
     const holds = await Promise.all(tasks.map(holdOf));
     assert.deepEqual(
       holds.map(({ reason, step }) => [reason, step]),
@@ -169,10 +175,39 @@ export const HOLD_CASES = {
     );
     assert.deepEqual(project.notes(...tasks), ["charge"]);
 
-    await project.worker();
+    await rollBack(project, deployed);
     await Promise.all(tasks.map((task) => task.result()));
     assert.deepEqual(project.notes(...tasks).sort(), [...tasks.map(() => "after"), "charge"]);
     assert.equal((await project.children(tasks[0])).length, 1);
+  },
+
+  async "a deploy that raises before the recorded steps holds its tasks, unless the error is fatal"(projects) {
+    const project = await projects.fresh();
+    const inNewRelease = (instruction) => ["byRelease", [], [instruction]];
+    const reserve = ["stepWith", { name: "reserve", undo: "script" }, [["note", "reserve"]]];
+    const lookUp = ["stepWith", { name: "look up", reversesNothing: true }, [["note", "look up"]]];
+    const [order, query, fatal, late] = await parkedBeforeDeploy(
+      project,
+      [
+        [["write", "Hi. "], reserve, inNewRelease(["throw", "oops"]), noting("charge", ["write", "Paid."])],
+        [inNewRelease(["retry", 0]), lookUp],
+        [inNewRelease(["fatal", "no"]), noting("charge")],
+        [noting("charge"), inNewRelease(["retry", 0])],
+      ],
+      { tries_max: 2 },
+    );
+
+    const deployed = await project.worker(NEW_RELEASE);
+    assert.match((await holdOf(order)).message, /oops/);
+    await holdOf(query);
+    assert.equal((await project.record(order)).tries, 0);
+    await failureOf(fatal);
+    assert.equal((await failureOf(late)).code, "tries_exhausted");
+
+    await rollBack(project, deployed);
+    await Promise.all([order.result(), query.result()]);
+    assert.deepEqual([await textOf(order), project.notes(order)], ["Hi. Paid.", ["reserve", "charge", "after"]]);
+    assert.deepEqual(project.notes(query), ["look up", "after"]);
   },
 
   async "a strict worker fails a task that does not match"(projects) {

@@ -103,7 +103,7 @@ if (Array.isArray(settings)) {
   await request(settings);
 } else if (settings.className) {
   class Scripted extends Agent {
-    static options = { access: "owner", taskSlots: settings.slots };
+    static options = { access: "owner", taskSlots: settings.slots, strict: settings.strict };
 
     onTask(task) {
       return handler(task);

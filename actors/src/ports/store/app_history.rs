@@ -2,9 +2,11 @@
 //! its messages from 1.
 
 use async_trait::async_trait;
+use muster_protocol::base::idempotency::Hash;
+use muster_protocol::base::ids::AppId;
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
-use muster_protocol::realtime::log::{ChannelId, MessageStamp, Publication, StoredPublication};
+use muster_protocol::realtime::log::{ChannelId, KeyedMessage, MessageStamp, Publication, StoredPublication};
 use muster_protocol::realtime::namespace::HistoryRetention;
 
 use super::StoreResult;
@@ -37,6 +39,15 @@ pub trait AppHistoryStore: Send + Sync + 'static {
         publications: Vec<Publication>,
         channels_max: usize,
     ) -> StoreResult<Vec<Option<StoredPublication>>>;
+    /// Stores a direct message's idempotency key, unless it is known. Returns the first message that
+    /// had the key.
+    async fn remember_direct_message(
+        &self,
+        app: AppId,
+        key: Hash,
+        message: KeyedMessage,
+    ) -> StoreResult<KeyedMessage>;
+    async fn forget_direct_message(&self, app: AppId, key: Hash) -> StoreResult<()>;
     /// Returns the range of messages that is available under `retention`.
     async fn channel_span(
         &self,

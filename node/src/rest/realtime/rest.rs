@@ -37,8 +37,8 @@ pub struct PublishRequest {
     from: Option<String>,
     /// Sender metadata, for subscribers that request it.
     peer_metadata: Option<Json>,
-    /// A key of 1 to 128 characters that prevents duplicates on a channel with history. If you send
-    /// the same key again within a day, the message is published only once.
+    /// A key of 1 to 128 characters that prevents duplicates. If you send the same key again within
+    /// a day, the message is published only once.
     idempotency_key: Option<String>,
 }
 
@@ -90,13 +90,8 @@ pub async fn publish(
         data: &data,
     };
 
-    // A channel without history rejects a key. Generic clients send the header with every request,
-    // so the header is ignored there.
     let meter = app.realtime.meters.configure(realtime_caller.app());
-    let header_key = key_from_header(&headers, &grant.peer, &body)?.filter(|_| {
-        let parsed = meter.parse_channel_name(&channel);
-        parsed.is_ok_and(|(name, _)| meter.features(name).history.is_some())
-    });
+    let header_key = key_from_header(&headers, &grant.peer, &body)?;
     let key = request.idempotency_key.or(header_key);
     let publish = ChannelPublishRequest {
         grant: &grant,
@@ -111,9 +106,7 @@ pub async fn publish(
         .publish_and_wait(&meter, publish)
         .await?;
 
-    // A message has an id, a sequence number and a timestamp only if it was stored, which happens
-    // only on a channel with history.
-    let retained = stored.map(|stored| stored.stamp());
+    let retained = stored.and_then(|stored| stored.stamp().if_retained());
     let id = retained.map(|retained| retained.id);
     let seq = retained.map(|retained| retained.seq);
     let ts = retained.map(|retained| retained.ts);

@@ -25,8 +25,8 @@ pub struct DirectMessageRequest {
     data: Option<Json>,
     /// The sender's peer id. Default: the calling agent's peer id, or `server`.
     from: Option<String>,
-    /// A key of 1 to 128 characters. An agent's handler runs only once for a key that is repeated
-    /// within a day. A connection receives every copy, with the key as its `requestId`.
+    /// A key of 1 to 128 characters. If you send the same key again within a day, the message is
+    /// delivered only once. A connection receives the key as the message's `requestId`.
     idempotency_key: Option<String>,
     /// The task whose handler sends this message to another agent. The server uses it to notice
     /// handlers that reply to each other for ever.

@@ -20,7 +20,7 @@ fn publication(n: u8, channel: u8, key: Option<u8>) -> Publication {
         group_copies: Vec::new(),
         app: AppId::from_bytes([1; 16]),
         channel: [channel; 16],
-        retention: RETENTION,
+        retention: Some(RETENTION),
         id: MessageId::new(now, entropy(n)),
         now,
         key: key.map(|key| [key; 32]),

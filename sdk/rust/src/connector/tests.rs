@@ -77,7 +77,6 @@ async fn a_request_is_not_repeated_when_its_connection_closes() {
         error.to_string(),
         "connection closed before message completed"
     );
-    assert!(!is_connect_failure(&error));
     assert_eq!(requests.load(Ordering::Relaxed), 2);
     assert_eq!(ask(&connector, Method::POST, &uri).await.unwrap(), "2");
 }
@@ -157,7 +156,6 @@ async fn a_refused_connection_is_reported_without_the_url() {
     let error = ask(&connector, Method::GET, &uri.parse().unwrap())
         .await
         .unwrap_err();
-    assert!(is_connect_failure(&error));
     assert_eq!(error.kind(), ErrorKind::ConnectionRefused);
     assert!(!error.to_string().contains("secret"), "{error}");
 }

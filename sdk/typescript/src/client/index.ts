@@ -424,12 +424,7 @@ export class Client {
     return sendMessage(this.#api, this.#signer, agent, type, payload, options.key ?? randomKey());
   }
 
-  /**
-   * Publishes data to a realtime channel. The agent must be bound to an app with `muster app bind`.
-   *
-   * If the channel has no history and the connection breaks during the request, this method throws an error with the
-   * code `delivery_unknown`, because a retry could publish the data twice.
-   */
+  /** Publishes data to a realtime channel. The agent must be bound to an app with `muster app bind`. */
   publish(channel: string, data: unknown): Promise<Publication> {
     return publishData(this.#api, channel, data, randomKey());
   }
@@ -454,7 +449,7 @@ export class Client {
 
   /**
    * Sends a direct message to one peer of the realtime channels. Throws `NotFound` if the peer is not connected, unless
-   * it is an agent. Throws an error with the code `delivery_unknown` if the connection breaks during the request.
+   * it is an agent.
    */
   sendToPeer(peerId: string, data: unknown): Promise<void> {
     return sendDirect(this.#api, peerId, data, randomKey());

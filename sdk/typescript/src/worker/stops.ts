@@ -54,15 +54,6 @@ export function raceUncertain(branch: string): StrictStop {
   );
 }
 
-export function messageRepeated(name: string): StrictStop {
-  return new StrictStop(
-    `The step '${name}' cannot tell whether its message has arrived, so sending it again may deliver it twice. ` +
-      "Check whether the message has arrived. To publish exactly once, enable history for the channel with " +
-      "`muster app namespace`.",
-    { warning: "message_repeated", step: name },
-  );
-}
-
 export function outputNotReplayed(name: string): StrictStop {
   return new StrictStop(
     `The step '${name}' streamed more output than its record can store, so the stream would lack that output. ` +

@@ -545,15 +545,14 @@ export interface WorkerTask<Input = Json> {
    * Publishes data to a realtime channel. The worker's agent needs access to the app that owns the channel. To grant
    * access, run `muster app bind`.
    *
-   * A channel that stores its history gets the data exactly once. With any other channel, a worker crash or a lost
-   * response leaves it unknown whether the data has arrived, and the task then fails.
+   * A crash of the worker does not repeat the message.
    */
   publish: (channel: string, data: unknown) => Promise<void>;
   /**
    * Sends a direct message to one peer of the realtime channels, such as `task.peer`. The step fails with the code
    * `peer_not_found` if the peer is not connected, unless it is an agent.
    *
-   * A worker crash or a lost response leaves it unknown whether the data has arrived, and the task then fails.
+   * A crash of the worker does not repeat the message.
    */
   sendToPeer: (peerId: string | null, data: unknown) => Promise<void>;
   /** Returns the peers that are subscribed to a realtime channel. A replay returns the same list. */

@@ -3,7 +3,8 @@
 //! A publisher locks the channel's row in `app_channels`. That row holds the last sequence number
 //! (`seq`) and the total number of bytes ever published. In `app_messages`, `said` is the published
 //! message, and `bytes_end` is that total just after the message was published. `app_message_keys`
-//! holds the idempotency keys of recent messages.
+//! holds the idempotency keys of recent messages, also for channels without history. For a direct
+//! message, its `channel` is the id of the app.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
@@ -12,7 +13,7 @@ use muster_actors::ports::store::{
     AppHistoryStore, ChannelSpan, PositionKeys, SavedPosition, StoreResult, SubscriptionKey,
     TakenPosition,
 };
-use muster_protocol::base::idempotency::KEY_RETENTION_MS;
+use muster_protocol::base::idempotency::{Hash, KEY_RETENTION_MS};
 use muster_protocol::base::ids::AppId;
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
@@ -36,11 +37,68 @@ fn read_message_stamp(row: &mut Row<'_>) -> Result<MessageStamp, SqlFailure> {
     })
 }
 
+fn read_keyed_message(row: &mut Row<'_>) -> Result<KeyedMessage, SqlFailure> {
+    Ok(KeyedMessage {
+        stamp: read_message_stamp(row)?,
+        data_fingerprint: row.take()?,
+    })
+}
+
+/// Stores each message under its key, unless the key is known. Returns the message that each key
+/// then belongs to. No channel is locked, so the key's own row decides between two transactions.
+async fn remember_keys(
+    sql: &Sql<'_>,
+    messages: &[(ChannelId, Hash, KeyedMessage)],
+) -> Result<Vec<KeyedMessage>, SqlFailure> {
+    let upsert = "INSERT INTO app_message_keys (channel, key, id, seq, published_at, data_fingerprint)
+        VALUES (?1, ?2, ?3, ?4, ?5, ?6) ON CONFLICT (channel, key) DO UPDATE SET seq = app_message_keys.seq
+        RETURNING id, seq, published_at, data_fingerprint";
+    let mut rows = Vec::new();
+    for (channel, key, message) in messages {
+        let MessageStamp { id, seq, ts } = message.stamp;
+        let fingerprint = message.data_fingerprint;
+        rows.push(Vec::from(values![*channel, key.to_vec(), id, seq, ts, fingerprint]));
+    }
+    sql.query_for_each(upsert, &rows, read_keyed_message).await
+}
+
+/// Stores the keys of the messages on channels without history, and the other messages whole.
+async fn publish(
+    sql: &Sql<'_>,
+    publications: &[Publication],
+    channels_max: usize,
+) -> Result<Vec<Option<StoredPublication>>, SqlFailure> {
+    let (retained, unretained): (Vec<_>, Vec<_>) = publications
+        .iter()
+        .partition(|publication| publication.retention.is_some());
+    let mut keyed_messages = Vec::new();
+    for publication in unretained {
+        let stamp = MessageStamp {
+            id: publication.id,
+            seq: 0,
+            ts: publication.now.unix_ms(),
+        };
+        let message = KeyedMessage {
+            stamp,
+            data_fingerprint: publication.data_fingerprint,
+        };
+        keyed_messages.push((publication.channel, publication.key.unwrap_or_default(), message));
+    }
+
+    let mut appended = append(sql, &retained, channels_max).await?.into_iter();
+    let mut originals = remember_keys(sql, &keyed_messages).await?.into_iter();
+    let outcomes = publications.iter().map(|publication| match publication.retention {
+        Some(_) => appended.next()?,
+        None => Some(originals.next()?.outcome_of(publication.id, publication.data_fingerprint)),
+    });
+    Ok(outcomes.collect())
+}
+
 /// Creates the missing rows of these publications' channels. Returns the channels that were not
 /// created, because their app already has `channels_max` channels.
 async fn create_missing_channels(
     sql: &Sql<'_>,
-    publications: &[Publication],
+    publications: &[&Publication],
     channels_max: usize,
 ) -> Result<HashSet<ChannelId>, SqlFailure> {
     let apps_by_channel: BTreeMap<ChannelId, AppId> = publications
@@ -91,11 +149,15 @@ async fn create_missing_channels(
 /// Stores messages in order. [`PublicationBatch`] assigns their sequence numbers and detects
 /// duplicates. A result is `None` if the message's app has reached its limit of channels with
 /// history.
-pub async fn publish(
+async fn append(
     sql: &Sql<'_>,
-    publications: &[Publication],
+    publications: &[&Publication],
     channels_max: usize,
 ) -> Result<Vec<Option<StoredPublication>>, SqlFailure> {
+    if publications.is_empty() {
+        return Ok(Vec::new());
+    }
+
     let channels: HashSet<ChannelId> = publications
         .iter()
         .map(|publication| publication.channel)
@@ -129,7 +191,7 @@ pub async fn publish(
         }
     };
 
-    let idempotency_keys = |publication: &Publication| {
+    let idempotency_keys = |publication: &&Publication| {
         publication
             .key
             .as_ref()
@@ -143,11 +205,7 @@ pub async fn publish(
         FROM app_message_keys WHERE channel = ?1 AND key = ?2";
     let read = |row: &mut Row<'_>| {
         let key = (row.take()?, row.take()?);
-        let message = KeyedMessage {
-            stamp: read_message_stamp(row)?,
-            data_fingerprint: row.take()?,
-        };
-        Ok((key, message))
+        Ok((key, read_keyed_message(row)?))
     };
     let known_keys = sql
         .query_for_each(select_known_keys, &idempotency_keys, read)
@@ -206,6 +264,7 @@ pub async fn publish(
     let mut retention_bounds = Vec::new();
 
     for (channel, Publication { retention, now, .. }) in last_publications {
+        let Some(retention) = retention else { continue };
         let ChannelHead { seq, bytes } = batch.positions.get(&channel).copied().unwrap_or_default();
         let ends_at = now.plus_ms(i64::try_from(retention.ms).unwrap_or(i64::MAX));
         position_rows.push(Vec::from(values![channel, seq, bytes, ends_at]));
@@ -381,7 +440,7 @@ pub async fn expire_app_history(sql: &Sql<'_>, app: AppId) -> Result<(), SqlFail
 
 /// Returns a copy of each new message for each consumer group that must receive it. The copies go
 /// into queues, so that only one subscriber in each group processes the message. Every copy
-/// includes the message's sequence number. Duplicate publications get no copies.
+/// includes the message's sequence number, if it has one. Duplicate publications get no copies.
 fn consumer_group_copies(
     publications: &[Publication],
     stored: &[Option<StoredPublication>],
@@ -415,6 +474,23 @@ impl AppHistoryStore for SqlStore {
             Ok(stored)
         }))
         .await
+    }
+
+    async fn remember_direct_message(
+        &self,
+        app: AppId,
+        key: Hash,
+        message: KeyedMessage,
+    ) -> StoreResult<KeyedMessage> {
+        let messages = [(*app.as_bytes(), key, message)];
+        let remember = transaction!(|sql| remember_keys(sql, &messages).await);
+        Ok(self.write(remember).await?.pop().unwrap_or(message))
+    }
+
+    async fn forget_direct_message(&self, app: AppId, key: Hash) -> StoreResult<()> {
+        let delete = "DELETE FROM app_message_keys WHERE channel = ?1 AND key = ?2";
+        let forget = transaction!(|sql| sql.execute(delete, &values![app, key.to_vec()]).await);
+        self.write(forget).await.map(drop)
     }
 
     async fn channel_span(

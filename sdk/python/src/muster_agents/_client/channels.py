@@ -17,20 +17,15 @@ class ChannelClient:
     _api: Api
 
     async def publish(self, channel: str, data: Any) -> Publication:
-        """Publishes data to a realtime channel. The client's agent must be bound to an app with `muster app bind`.
-
-        A channel with history stores the message exactly once. On another channel, a lost response raises a
-        `MusterError` with the code `delivery_unknown`, because a retry could repeat the message.
-        """
-        return await realtime.publish(self._api, channel, to_json(data), uuid.uuid4().hex, on_doubt=None)
+        """Publishes data to a realtime channel. The client's agent must be bound to an app with `muster app bind`."""
+        return await realtime.publish(self._api, channel, to_json(data), uuid.uuid4().hex)
 
     async def send_to_peer(self, peer: str, data: Any) -> None:
         """Sends a direct message to a peer, such as the `sender` of a channel's message.
 
-        Raises `NotFound` if the peer is not connected. A lost response raises a `MusterError` with the code
-        `delivery_unknown`.
+        Raises `NotFound` if the peer is not connected.
         """
-        await realtime.send_to_peer(self._api, peer, to_json(data), uuid.uuid4().hex, on_doubt=None)
+        await realtime.send_to_peer(self._api, peer, to_json(data), uuid.uuid4().hex)
 
     async def peers(self, channel: str) -> list[Peer]:
         """Returns the peers that are subscribed to a realtime channel."""

@@ -7,7 +7,6 @@ interchangeable if their arguments are equal.
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from contextvars import ContextVar
 from typing import Any, TypeVar, cast
 
 from .._attempt.attempt import Attempt, node_output
@@ -15,7 +14,6 @@ from .._replay.digests import digest_of_arguments
 from .._replay.earlier_ids import with_earlier_ids
 from .._rest import agents, realtime
 from .._rest.targets import agent_name
-from .._shared import stops
 from .._shared.channels import Peer
 from .._shared.encoding import checked_json, checked_str
 from .._shared.errors import MusterError, RetryLater, refusals_as_fatal
@@ -28,13 +26,6 @@ from .steps import Step
 T = TypeVar("T")
 
 _TIMEOUT_MS_MIN = 1_000
-
-# Sends a realtime message. The argument says whether an interrupted try may already have sent it.
-_Send = Callable[[bool], Awaitable[None]]
-# Sends the current LangGraph node's message with this key, unless an earlier run of the node has sent it.
-node_send: ContextVar[Callable[[str, _Send], Awaitable[None]] | None] = ContextVar(
-    "muster_node_send", default=None
-)
 
 
 def _earlier_digests(attempt: Attempt, arguments: tuple[Any, ...]) -> tuple[str, ...]:
@@ -97,22 +88,13 @@ async def send(attempt: Attempt, agent: AgentTarget, type: str, payload: Any) ->
     return await request_once(attempt, Step(f"send {type} to {recipient}"), post, *message, is_effect=True)
 
 
-def _stop_before_repeat(attempt: Attempt, step_name: str) -> Callable[[], None]:
-    """Returns the function to call if a message may have been sent, and the server cannot drop a repeat."""
-
-    def stop() -> None:
-        attempt.fail_with(stops.message_repeated(step_name))
-        attempt.raise_if_ended()
-
-    return stop
-
-
-async def _send_message(attempt: Attempt, key: str, send: _Send) -> None:
-    # Inside a LangGraph node, the request is not a step, so the scope's record says nothing about it.
-    if node_output.get() and (send_once := node_send.get()):
-        await send_once(key, send)
-    else:
-        await send(attempt.scope().was_interrupted)
+async def _ignoring_mismatch(request: Awaitable[object]) -> None:
+    try:
+        await request
+    except MusterError as error:
+        # A mismatch means that an interrupted try has sent the message, and that the data has changed since.
+        if error.code != "idempotency_mismatch":
+            raise
 
 
 async def publish(attempt: Attempt, channel: str, raw_data: Any) -> None:
@@ -121,17 +103,7 @@ async def publish(attempt: Attempt, channel: str, raw_data: Any) -> None:
 
     async def post() -> None:
         key = await request_key(attempt, channel, data)
-        on_doubt = _stop_before_repeat(attempt, name)
-
-        async def send(may_have_been_sent: bool) -> None:
-            try:
-                await realtime.publish(attempt.api, channel, data, key, on_doubt, may_have_been_sent)
-            except MusterError as error:
-                # A mismatch means that an interrupted try has published, and that the data has changed since.
-                if error.code != "idempotency_mismatch":
-                    raise
-
-        await _send_message(attempt, key, send)
+        await _ignoring_mismatch(realtime.publish(attempt.api, channel, data, key))
 
     await request_once(attempt, Step(name), post, data, is_effect=True)
 
@@ -142,14 +114,7 @@ async def send_to_peer(attempt: Attempt, peer: str, raw_data: Any) -> None:
 
     async def post() -> None:
         key = await request_key(attempt, peer, data)
-        on_doubt = _stop_before_repeat(attempt, name)
-
-        async def send(may_have_been_sent: bool) -> None:
-            if may_have_been_sent:
-                on_doubt()
-            await realtime.send_to_peer(attempt.api, peer, data, key, on_doubt, attempt.task["id"])
-
-        await _send_message(attempt, key, send)
+        await _ignoring_mismatch(realtime.send_to_peer(attempt.api, peer, data, key, attempt.task["id"]))
 
     await request_once(attempt, Step(name), post, data, is_effect=True)
 

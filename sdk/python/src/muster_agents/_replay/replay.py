@@ -725,12 +725,9 @@ class Replay:
             scope.state["written"] = state["written"]
         if "idempotency_key" in state:
             scope.state["idempotency_key"] = state["idempotency_key"]
-            scope.was_interrupted = status == "running"
 
         if "failures" in state and is_open(record):
             scope.state["failures"] = state["failures"]
-        if "node_marks" in state:
-            scope.state["node_marks"] = state["node_marks"]
         if continues_record and "corrected" in state:
             scope.state["corrected"] = state["corrected"]
 

@@ -125,8 +125,6 @@ class Scope:
         # that it has a record for its current try.
         self.is_restored = False
         self.is_recorded = False
-        # Whether an earlier attempt obtained the step's idempotency key, and recorded no outcome.
-        self.was_interrupted = False
         # Whether the operation lost a race or timed out, so that anything it still does is ignored.
         self.is_aborted = False
         # A counter that increases whenever a try of the step is abandoned. The abandoned function may still

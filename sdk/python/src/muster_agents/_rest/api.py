@@ -36,10 +36,6 @@ _PAGE_ITEMS = 100
 _DEFAULT_LIMIT = 100
 # A response without any of these fields is not from Muster. The routes under /v1 have no `data` envelope.
 _RESPONSE_FIELDS = ("data", "token", "delivered", "peers", "peerId")
-# The code of the error for a request that the server may or may not have carried out.
-DELIVERY_UNKNOWN = "delivery_unknown"
-# These errors occur before any part of a request is sent.
-_CONNECT_ERRORS = (httpx.ConnectError, httpx.ConnectTimeout, httpx.PoolTimeout, httpx.ProxyError)
 # The server rejects a request if the version in this header does not suit its own.
 VERSION_HEADER = {"muster-library": VERSION}
 
@@ -75,13 +71,6 @@ def path_of(collection: str, name: str) -> str:
             "invalid_payload",
         )
     return f"/api/v1/{collection}/{quote(name, safe='')}"
-
-
-def _had_no_effect(error: httpx.RequestError | MusterError, response: httpx.Response | None) -> bool:
-    """Returns whether a failed request has certainly not been carried out. All three libraries share this rule."""
-    if isinstance(error, MusterError) and response is not None:
-        return response.is_client_error or error.code in ("draining", "starting")
-    return isinstance(error, _CONNECT_ERRORS)
 
 
 @dataclass
@@ -195,14 +184,6 @@ class Api:
         """Returns the whole response, including the fields beside `data`."""
         return await self._envelope("GET", path, None, query)
 
-    async def post_at_most_once(self, path: str, body: Mapping[str, object]) -> Object:
-        """Sends a request that must not be carried out twice.
-
-        The request is retried only if it has certainly had no effect. Otherwise the error has the code
-        `DELIVERY_UNKNOWN`.
-        """
-        return await self._send("POST", path, encode(body), {}, {}, is_repeatable=False)
-
     async def upload(self, path: str, content: UploadContent, media_type: str, **query: Any) -> FileMetadata:
         """Uploads a file. A retry is safe, because the server treats a repeated upload as the same file."""
         headers = {"content-type": media_type, "content-length": str(content.size)}
@@ -315,13 +296,11 @@ class Api:
         body: bytes | UploadContent | None,
         query: Object,
         headers: dict[str, str],
-        is_repeatable: bool = True,
     ) -> Object:
         await self.check_version()
         pool = self._pool()
         retry_state = _RetryState(await self.key.current())
         while True:
-            response: httpx.Response | None = None
             try:
                 async with pool.concurrency:
                     response = await pool.http.request(
@@ -331,12 +310,8 @@ class Api:
                         params=without_none(**query),
                         headers=headers | bearer(retry_state.key),
                     )
-                envelope = self._checked_envelope(response)
-                return envelope
+                return self._checked_envelope(response)
             except (httpx.RequestError, Unauthorized, Unavailable) as error:
-                if not is_repeatable and not _had_no_effect(error, response):
-                    message = f"The message may or may not have arrived ({str(error) or 'timed out'})."
-                    raise MusterError(message, DELIVERY_UNKNOWN) from None
                 await self._recover(error, retry_state)
 
     def _checked_envelope(self, response: httpx.Response) -> Object:

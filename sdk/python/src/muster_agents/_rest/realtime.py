@@ -3,18 +3,14 @@
 A *peer* is a client of those channels, such as a browser or an agent.
 """
 
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from typing import Any, cast
+from typing import Any
 
 from .._shared.channels import Peer, Publication
-from .._shared.errors import MusterError, Unauthorized
+from .._shared.errors import Unauthorized
 from .._shared.values import Object, without_none
-from .api import DELIVERY_UNKNOWN, Api, path_of
-
-# Is called before a message is sent again that may have arrived, if the server would not recognize a duplicate.
-# It can raise to prevent that. Without such a function, the request fails with the code `delivery_unknown`.
-OnDoubt = Callable[[], None] | None
+from .api import Api, path_of
 
 
 def _path(collection: str, name: str, action: str) -> str:
@@ -48,41 +44,18 @@ async def _explaining_rejection(api: Api) -> AsyncIterator[None]:
         raise await unbound_error(api) from error
 
 
-async def _post_message(api: Api, path: str, body: Object, on_doubt: OnDoubt) -> Object:
-    try:
-        return await api.post_at_most_once(path, body)
-    except MusterError as error:
-        if error.code != DELIVERY_UNKNOWN or on_doubt is None:
-            raise
-        on_doubt()
-    return cast(Object, await api.request("POST", path, body))
-
-
-async def publish(
-    api: Api, channel: str, data: Any, key: str, on_doubt: OnDoubt, may_have_been_sent: bool = False
-) -> Publication:
-    """`may_have_been_sent` says that an interrupted try has already used this key."""
-    path = _path("channels", channel, "publish")
+async def publish(api: Api, channel: str, data: Any, key: str) -> Publication:
+    body = {"data": data, "idempotencyKey": key}
     async with _explaining_rejection(api):
-        try:
-            response = await api.request("POST", path, {"data": data, "idempotencyKey": key})
-        except MusterError as error:
-            if error.code != "not_enabled":
-                raise
-            # Only a channel that stores its history supports idempotency keys.
-            if may_have_been_sent and on_doubt:
-                on_doubt()
-            response = await _post_message(api, path, {"data": data}, on_doubt)
+        response = await api.request("POST", _path("channels", channel, "publish"), body)
     return {"seq": response.get("seq")}
 
 
-async def send_to_peer(
-    api: Api, peer: str, data: Any, key: str, on_doubt: OnDoubt, sending_task_id: str | None = None
-) -> None:
+async def send_to_peer(api: Api, peer: str, data: Any, key: str, sending_task_id: str | None = None) -> None:
     """The server uses `sending_task_id` to notice handlers that reply to each other for ever."""
     body = {"data": data, "idempotencyKey": key, **without_none(sendingTaskId=sending_task_id)}
     async with _explaining_rejection(api):
-        await _post_message(api, _path("peers", peer, "send"), body, on_doubt)
+        await api.request("POST", _path("peers", peer, "send"), body)
 
 
 async def peers(api: Api, channel: str) -> list[Peer]:

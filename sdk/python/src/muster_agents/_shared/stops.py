@@ -67,16 +67,6 @@ def race_uncertain(branch: str) -> StrictStop:
     )
 
 
-def message_repeated(name: str) -> StrictStop:
-    return StrictStop(
-        f"The step '{name}' cannot tell whether its message has arrived, so sending it again may deliver it twice. "
-        "Check whether the message has arrived. To publish exactly once, enable history for the channel with "
-        "`muster app namespace`.",
-        "message_repeated",
-        name,
-    )
-
-
 def output_not_replayed(name: str) -> StrictStop:
     return StrictStop(
         f"The step '{name}' streamed more output than its record can store, so the stream would lack that output. "

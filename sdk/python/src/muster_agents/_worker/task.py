@@ -593,21 +593,17 @@ class Task(TaskFields):
         return await refunds.withdraw_dispute(self._attempt, task_id)
 
     async def publish(self, channel: str, data: Any) -> None:
-        """Publishes data to a realtime channel.
+        """Publishes data to a realtime channel, once even if the worker crashes.
 
         Each realtime channel belongs to an app. Before you publish, give the worker's agent access to that app with the
         command `muster app bind`.
-
-        A channel that stores its history gets the data exactly once. With any other channel, a worker crash or a lost
-        response leaves it unknown whether the data has arrived, and the task then fails.
         """
         await messaging.publish(self._attempt, channel, data)
 
     async def send_to_peer(self, peer: str, data: Any) -> None:
         """Sends a direct message to a peer of the realtime channels, such as `task.peer`.
 
-        Raises `NotFound` if the peer is not connected. A worker crash or a lost response leaves it unknown whether
-        the data has arrived, and the task then fails.
+        Raises `NotFound` if the peer is not connected. A crash of the worker does not repeat the message.
         """
         await messaging.send_to_peer(self._attempt, peer, data)
 

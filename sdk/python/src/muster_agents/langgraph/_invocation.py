@@ -27,7 +27,6 @@ from .._attempt.attempt import node_key, node_output, node_started
 from .._frameworks.failures import fail_task, fatal_error
 from .._old_records.langgraph import load_tables
 from .._operations.background import node_count_request
-from .._operations.messaging import node_send
 from .._operations.meters import is_budget_exempt
 from .._operations.steps import Step
 from .._shared.errors import Fatal, ReplayDiverged, RetryLater
@@ -38,7 +37,6 @@ from ._callbacks import Callbacks, node_id_in
 from ._context import NodeContexts
 from ._journal import Journal, JournalEntry
 from ._limits import UsedLimits
-from ._marks import NodeMarks
 from ._memory import Graph, Memory
 from ._next_nodes import check_loading_subgraph, check_next_nodes
 from ._records import Row, StepResult, Stop
@@ -83,7 +81,6 @@ class Invocation:
         self._limits = UsedLimits()
         self._changed = Notifier()
         self._usage = GraphUsage(run.task._attempt, self._changed)
-        self._marks = NodeMarks(run.task._attempt)
         self._journal: Journal | None = None
         self._callbacks: Callbacks | None = None
         self._running: asyncio.Task[None] | None = None
@@ -206,8 +203,7 @@ class Invocation:
             for part in parts:
                 await self._run.task.part(part)
         else:
-            with self._marks.stored_in(scope):
-                recorded, needs_correction = await self._stream_entries()
+            recorded, needs_correction = await self._stream_entries()
             result = self._step_result(recorded)
             if needs_correction:
                 state["corrected"] = json.dumps([recorded.output.parts, result])
@@ -276,7 +272,6 @@ class Invocation:
         if self._input is ...:
             self._input = await self._run.memory.conversation()
 
-        self._marks.load()
         loop = asyncio.get_running_loop()
         self._journal = Journal(
             self._run.view,
@@ -297,7 +292,6 @@ class Invocation:
         node_steering.set(lambda: self._run.inbox.take(_calling_node()))
         node_key.set(_idempotency_key)
         node_count_request.set(lambda request: journal.count_request(_calling_node(), request))
-        node_send.set(lambda key, send: self._marks.send_once(_calling_node(), key, send))
         node_started.set(lambda request: journal.add_started_child(_calling_node(), request))
 
         try:
@@ -336,7 +330,6 @@ class Invocation:
         if self._callbacks and self._running:
             self._callbacks.is_closed = True
             self._running.cancel()
-            self._marks.close()
             await asyncio.wait([self._running])
             await self._usage.await_reports()
 

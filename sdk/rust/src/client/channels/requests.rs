@@ -5,13 +5,9 @@ use serde_json::{Value, json};
 
 use super::events::{Peer, Publication};
 use crate::client::base::Client;
-use crate::client::transport::api::{Api, DELIVERY_UNKNOWN, percent_encoded, random_key};
+use crate::client::transport::api::{Api, percent_encoded, random_key};
 use crate::client::transport::responses::{parse_id, parse_response};
 use crate::error::{Error, Result};
-
-/// Is called with the request's error if a message may have arrived, and the server would
-/// not recognize a duplicate. If it returns `Ok`, the message is sent again.
-pub type OnDoubt<'a> = &'a (dyn Fn(Error) -> Result + Sync);
 
 /// A peer as the server lists it.
 #[derive(Deserialize)]
@@ -60,37 +56,10 @@ async fn explained(api: &Api, response: Result<Value>) -> Result<Value> {
     }
 }
 
-async fn post_message(api: &Api, path: &str, body: &Value, on_doubt: OnDoubt<'_>) -> Result<Value> {
-    match api.post_at_most_once(path, body).await {
-        Err(error) if error.code() == Some(DELIVERY_UNKNOWN) => {
-            on_doubt(error)?;
-            api.post(path, body).await
-        }
-        response => response,
-    }
-}
-
-/// `may_have_been_sent` says that an interrupted try has already used this key.
-pub async fn publish(
-    api: &Api,
-    channel: &str,
-    data: &Value,
-    key: &str,
-    on_doubt: OnDoubt<'_>,
-    may_have_been_sent: bool,
-) -> Result<Publication> {
+pub async fn publish(api: &Api, channel: &str, data: &Value, key: &str) -> Result<Publication> {
     let path = format!("/v1/channels/{}/publish", percent_encoded(channel));
     let body = json!({ "data": data, "idempotencyKey": key });
-    let response = match api.post(&path, &body).await {
-        // Only a channel with history accepts an idempotency key.
-        Err(error) if error.code() == Some("not_enabled") => {
-            if may_have_been_sent {
-                on_doubt(error)?;
-            }
-            post_message(api, &path, &json!({ "data": data }), on_doubt).await
-        }
-        response => response,
-    };
+    let response = api.post(&path, &body).await;
     parse_response("a publication", explained(api, response).await?)
 }
 
@@ -100,12 +69,11 @@ pub async fn send_to_peer(
     peer: &str,
     data: &Value,
     key: &str,
-    on_doubt: OnDoubt<'_>,
     sending_task_id: Option<&str>,
 ) -> Result {
     let path = format!("/v1/peers/{}/send", percent_encoded(peer));
     let body = json!({ "data": data, "idempotencyKey": key, "sendingTaskId": sending_task_id });
-    let response = post_message(api, &path, &body, on_doubt).await;
+    let response = api.post(&path, &body).await;
     explained(api, response).await.map(drop)
 }
 
@@ -127,21 +95,17 @@ pub async fn peers(api: &Api, channel: &str) -> Result<Vec<Peer>> {
 impl Client {
     /// Publishes data to a realtime channel. The client's agent must be bound to an app with
     /// `muster app bind`.
-    ///
-    /// A channel with history stores the message exactly once. On another channel, a lost response
-    /// causes an error with the code `delivery_unknown`, because a retry could repeat the message.
     pub async fn publish(&self, channel: &str, data: impl Serialize) -> Result<Publication> {
         let data = serde_json::to_value(data)?;
-        publish(&self.api, channel, &data, &random_key(), &Err, false).await
+        publish(&self.api, channel, &data, &random_key()).await
     }
 
     /// Sends a direct message to a peer, such as the sender of a channel's message.
     ///
-    /// The error has the code `peer_not_found` if the peer is not connected, and the code
-    /// `delivery_unknown` if the response was lost.
+    /// The error has the code `peer_not_found` if the peer is not connected.
     pub async fn send_to_peer(&self, peer: &str, data: impl Serialize) -> Result {
         let data = serde_json::to_value(data)?;
-        send_to_peer(&self.api, peer, &data, &random_key(), &Err, None).await
+        send_to_peer(&self.api, peer, &data, &random_key(), None).await
     }
 
     /// Returns the peers that are subscribed to a realtime channel.

@@ -18,7 +18,6 @@ use serde_json::Value;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout};
 
-use crate::connector::is_connect_failure;
 use crate::error::{Error, Result};
 use crate::http_client::{ApiProblem, ErrorEnvelope, HttpClient};
 use crate::json::{into_record, object_or_default, or_default, view};
@@ -35,8 +34,6 @@ const FIRST_CONTACT_TIMEOUT: Duration = Duration::from_secs(5);
 const OUTAGE_TIMEOUT: Duration = Duration::from_secs(300);
 pub const RESPONSE_TIMEOUT: Duration = Duration::from_secs(40);
 const CONCURRENT_REQUESTS: usize = 32;
-/// The code of the error for a request that the server may or may not have carried out.
-pub const DELIVERY_UNKNOWN: &str = "delivery_unknown";
 
 /// Returns a random idempotency key.
 pub fn random_key() -> String {
@@ -256,55 +253,6 @@ impl Api {
             let (envelope, _) = self.exchange_once(request).await?;
             Ok(response_data(envelope))
         })
-    }
-
-    /// Like [`Self::post`], for a request that must not be carried out twice. It is retried only
-    /// if it has certainly had no effect, and otherwise fails with [`DELIVERY_UNKNOWN`].
-    pub fn post_at_most_once<'a>(
-        &'a self,
-        path: &'a str,
-        body: &'a Value,
-    ) -> BoxFuture<'a, Result<Value>> {
-        Box::pin(async move {
-            let mut tries = RetryState::default();
-            loop {
-                let client = tries.client(self).await?;
-                let request = client.request(Method::POST, path, &[], request_body(body))?;
-                match self.exchange_unless_in_doubt(request).await {
-                    Ok(envelope) => return Ok(response_data(envelope)),
-                    Err(error) => self.recover(error, &mut tries).await?,
-                }
-            }
-        })
-    }
-
-    /// All three libraries share this rule: a failed request has had no effect if no connection could
-    /// be opened, if the status is 4xx, or if the node says that it is starting or draining.
-    async fn exchange_unless_in_doubt(&self, request: Request<Bytes>) -> Result<Value> {
-        let in_doubt = |why: &dyn Display| {
-            let message = format!("The message may or may not have arrived ({why}).");
-            Error::coded(DELIVERY_UNKNOWN, message)
-        };
-
-        self.check_version().await?;
-        let _permit = self.concurrency.acquire().await;
-        let response = match timeout(RESPONSE_TIMEOUT, self.http.connector.send(request)).await {
-            Ok(Ok(response)) => response,
-            Ok(Err(error)) if is_connect_failure(&error) => {
-                return Err(self.unreachable(error));
-            }
-            Ok(Err(error)) => return Err(in_doubt(&error)),
-            Err(_) => return Err(in_doubt(&"timed out")),
-        };
-
-        let is_refused = response.status().is_client_error();
-        match self.read(response).await {
-            Ok((envelope, _)) => Ok(envelope),
-            Err(error) if is_refused || matches!(error.code(), Some("draining" | "starting")) => {
-                Err(error)
-            }
-            Err(error) => Err(in_doubt(&error)),
-        }
     }
 
     /// Reads all pages of a conversation history, and returns the oldest turn first.

@@ -16,7 +16,6 @@ use crate::client::tasks::targets::Target;
 use crate::error::{Error, Result};
 use crate::worker::operations::steps::Step;
 use crate::worker::replay::digests::digest;
-use crate::worker::replay::stops;
 use crate::worker::task::handle::Task;
 use crate::worker::task::request_step::request_step;
 
@@ -141,22 +140,15 @@ impl Task {
     /// Publishes data to a realtime channel. The worker's agent must be bound to the app that owns
     /// the channel.
     ///
-    /// A channel that stores its history gets the data exactly once. With any other channel, a worker
-    /// crash or a lost response leaves it unknown whether the data has arrived, and the task then fails.
+    /// A crash of the worker does not repeat the message.
     pub async fn publish(&self, channel: &str, data: impl Serialize) -> Result {
         let data = to_json(data)?;
         let name = format!("publish to {channel}");
         let step = Step::new(&name).with_effect(&self.0, data.clone());
-        let stop = || Err(self.0.fail_with(stops::message_repeated(&name)));
-        let on_doubt = |_| stop();
         let publishing = || async {
-            let is_repeat = self.was_step_interrupted()?;
             let key = self.idempotency_key().await?;
-            match requests::publish(&self.0.api, channel, &data, &key, &on_doubt, is_repeat).await {
-                // An interrupted try of this step has published, and the data has changed since.
-                Err(error) if error.code() == Some("idempotency_mismatch") => Ok(()),
-                published => published.map(drop),
-            }
+            let published = requests::publish(&self.0.api, channel, &data, &key).await;
+            ignore_mismatch(published.map(drop))
         };
         request_step(self, step, publishing).await
     }
@@ -164,30 +156,17 @@ impl Task {
     /// Sends a direct message to a peer of the realtime channels, such as [`Self::peer`]. The error
     /// has the code `peer_not_found` if the peer is not connected.
     ///
-    /// A worker crash or a lost response leaves it unknown whether the data has arrived, and the task
-    /// then fails.
+    /// A crash of the worker does not repeat the message.
     pub async fn send_to_peer(&self, peer: &str, data: impl Serialize) -> Result {
         let data = to_json(data)?;
         let name = format!("send to peer {peer}");
         let step = Step::new(&name).with_effect(&self.0, data.clone());
-        let stop = || Err(self.0.fail_with(stops::message_repeated(&name)));
-        let on_doubt = |_| stop();
         let sending = || async {
-            if self.was_step_interrupted()? {
-                return stop();
-            }
             let key = self.idempotency_key().await?;
-            requests::send_to_peer(&self.0.api, peer, &data, &key, &on_doubt, Some(self.id())).await
+            let sent = requests::send_to_peer(&self.0.api, peer, &data, &key, Some(self.id()));
+            ignore_mismatch(sent.await)
         };
         request_step(self, step, sending).await
-    }
-
-    /// Returns whether an earlier attempt began the current step, and recorded no outcome.
-    fn was_step_interrupted(&self) -> Result<bool> {
-        let scope = self.0.scope()?;
-        Ok(self
-            .0
-            .change(|state| state.replay.scope_mut(&scope).was_interrupted))
     }
 
     /// Returns the peers that are subscribed to a realtime channel. The request is recorded as a
@@ -198,5 +177,13 @@ impl Task {
             requests::peers(&self.0.api, channel)
         })
         .await
+    }
+}
+
+/// A mismatch means that an interrupted try has sent the message, and that the data has changed since.
+fn ignore_mismatch(sent: Result) -> Result {
+    match sent {
+        Err(error) if error.code() == Some("idempotency_mismatch") => Ok(()),
+        sent => sent,
     }
 }

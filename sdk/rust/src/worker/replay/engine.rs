@@ -409,7 +409,6 @@ impl Replay {
         scope
             .idempotency_key
             .clone_from(&record.state.idempotency_key);
-        scope.was_interrupted = status == RecordStatus::Running && scope.idempotency_key.is_some();
         scope.former_ids.extend_from_slice(&record.state.former_ids);
         if continues {
             scope

@@ -204,8 +204,6 @@ pub struct Scope {
     pub former_ids: Vec<String>,
     pub written_before_question: Option<String>,
     pub idempotency_key: Option<String>,
-    /// Whether an earlier attempt obtained the step's idempotency key, and recorded no outcome.
-    pub was_interrupted: bool,
 }
 
 impl Scope {

@@ -83,15 +83,6 @@ pub fn race_uncertain(branch: &str) -> Error {
     stop("race_uncertain", branch, message)
 }
 
-pub fn message_repeated(name: &str) -> Error {
-    let message = format!(
-        "The step '{name}' cannot tell whether its message has arrived, so sending it again may deliver it \
-         twice. Check whether the message has arrived. To publish exactly once, enable history for the \
-         channel with `muster app namespace`."
-    );
-    stop("message_repeated", name, message)
-}
-
 pub fn output_not_replayed(name: &str) -> Error {
     let message = format!(
         "The step '{name}' streamed more output than its record can store, so the stream would lack that \

@@ -1,7 +1,7 @@
 // The REST requests of the realtime channels: publishing, sending to one peer, and listing a channel's peers.
 
-import { InvalidRequest, MusterError, Unauthorized } from "../errors.js";
-import { type Api, DELIVERY_UNKNOWN } from "../http/api.js";
+import { InvalidRequest, Unauthorized } from "../errors.js";
+import type { Api } from "../http/api.js";
 import type { Fields } from "../values.js";
 import type { Peer } from "./events.js";
 
@@ -16,12 +16,6 @@ export interface PeerEntry {
   peerId: string;
   metadata?: Fields;
 }
-
-/**
- * Is called before a message is sent again that may have arrived, if the server would not recognize a duplicate. It can
- * throw to prevent that. Without such a function, the request fails with the code `delivery_unknown`.
- */
-export type OnDoubt = () => Promise<void>;
 
 export const peerOf = ({ peerId, metadata }: PeerEntry): Peer => ({ id: peerId, metadata: metadata ?? {} });
 
@@ -52,65 +46,29 @@ function realtimePath(collection: string, name: string, action: string): string 
   return `/v1/${collection}/${encodeURIComponent(name)}/${action}`;
 }
 
-async function explained<T>(api: Api, response: Promise<T>): Promise<T> {
+async function request<T>(api: Api, path: string, body?: object): Promise<T> {
   try {
-    return await response;
+    return await api.request<T>(body ? "POST" : "GET", path, body);
   } catch (error) {
     if (error instanceof Unauthorized && error.code === "unauthorized") return explainRejectedKey(api);
     throw error;
   }
 }
 
-function request<T>(api: Api, path: string, body?: object): Promise<T> {
-  return explained(api, api.request<T>(body ? "POST" : "GET", path, body));
-}
-
-async function postMessage<T>(api: Api, path: string, body: object, onDoubt: OnDoubt | undefined): Promise<T> {
-  try {
-    return await explained(api, api.postAtMostOnce<T>(path, body));
-  } catch (error) {
-    const isInDoubt = error instanceof MusterError && error.code === DELIVERY_UNKNOWN;
-    if (!isInDoubt || !onDoubt) throw error;
-  }
-
-  await onDoubt();
-  return request(api, path, body);
-}
-
-/** `mayHaveBeenSent` says that an interrupted try has already used this key. */
-export async function publishData(
-  api: Api,
-  channel: string,
-  data: unknown,
-  idempotencyKey: string,
-  onDoubt?: OnDoubt,
-  mayHaveBeenSent = false,
-): Promise<Publication> {
+export async function publishData(api: Api, channel: string, data: unknown, idempotencyKey: string): Promise<Publication> {
   const path = realtimePath("channels", channel, "publish");
-  try {
-    const { seq } = await request<{ seq: number }>(api, path, { data: data ?? null, idempotencyKey });
-    return { seq };
-  } catch (error) {
-    if (!(error instanceof MusterError && error.code === "not_enabled")) throw error;
-  }
-
-  // A channel without history rejects an idempotency key, so the server cannot recognize a repeated request.
-  if (mayHaveBeenSent) await onDoubt?.();
-  const { seq } = await postMessage<{ seq?: number }>(api, path, { data: data ?? null }, onDoubt);
+  const { seq } = await request<{ seq?: number }>(api, path, { data: data ?? null, idempotencyKey });
   return { seq: seq ?? null };
 }
 
-/** The key protects only an agent's handler against duplicates. A connection receives every copy. */
 export async function sendDirect(
   api: Api,
   peerId: string,
   data: unknown,
   idempotencyKey: string,
-  onDoubt?: OnDoubt,
   sendingTaskId?: string,
 ): Promise<void> {
-  const body = { data: data ?? null, idempotencyKey, sendingTaskId };
-  await postMessage(api, realtimePath("peers", peerId, "send"), body, onDoubt);
+  await request(api, realtimePath("peers", peerId, "send"), { data: data ?? null, idempotencyKey, sendingTaskId });
 }
 
 export async function listPeers(api: Api, channel: string): Promise<Peer[]> {

@@ -11,7 +11,7 @@ import {
   Unauthorized,
   Unavailable,
 } from "../errors.js";
-import { type Api, backOff, deliveryUnknown } from "../http/api.js";
+import { type Api, backOff } from "../http/api.js";
 import type { Socket, SocketOpener } from "../http/runtime-interfaces.js";
 import { isVersionError } from "../http/version.js";
 import { checkOptionNames } from "../option-names.js";
@@ -235,7 +235,8 @@ export class Subscription<Event extends ChannelEvent = ChannelEvent> {
         clearInterval(pings);
         socket.close();
 
-        for (const settle of this.#sends.values()) settle(deliveryUnknown(error.message));
+        const message = `The message may or may not have arrived, so it was not sent again. ${error.message}`;
+        for (const settle of this.#sends.values()) settle(new MusterError(message, "delivery_unknown"));
         this.#sends.clear();
         resolve(error);
       };

@@ -27,56 +27,6 @@ const PAGE_ITEMS_MAX = 100;
 const DEFAULT_LIMIT = 100;
 /** Every successful response of Muster has one of these fields. Only the endpoints at `/v1` do not use `data`. */
 const RESULT_FIELDS = ["data", "token", "delivered", "peers", "peerId"];
-/** The code of the error for a request that the server may or may not have carried out. */
-export const DELIVERY_UNKNOWN = "delivery_unknown";
-/** These network errors occur before any part of a request is sent. */
-const CONNECT_ERROR_CODES = ["EAI_AGAIN", "ECONNREFUSED", "ENOTFOUND", "UND_ERR_CONNECT_TIMEOUT"];
-const ERROR_CLASSES: Record<number, typeof MusterError> = {
-  401: Unauthorized,
-  403: Unauthorized,
-  404: NotFound,
-  409: Conflict,
-};
-
-/** The server URL and the credential for a connection. */
-export interface ConnectionOptions {
-  /** The URL of the Muster server. The default is `MUSTER_URL` from the environment or from `./.env`. */
-  url?: string | undefined;
-  /**
-   * An agent key. A client can also use an end-user token. If you pass a function, it is called for each request,
-   * stream and WebSocket connection. The function is called again if the server rejects the key.
-   */
-  key?: string | KeyFunction | undefined;
-}
-
-export const CONNECTION_OPTIONS = ["url", "key"];
-
-interface Envelope {
-  data?: unknown;
-  meta?: { pagination?: { cursor: string | null } };
-  errors?: { message: string; field?: string | null; details?: Fields }[];
-  token?: string;
-  error?: string;
-  message?: string;
-}
-
-/** The state of one request or stream across its retries. */
-interface RetryState {
-  /**
-   * The key for the next try. Retries keep the same key until the server rejects it. They avoid calling the
-   * application's key function again, because that function may also fail during an outage.
-   */
-  key: string;
-  hasRenewed?: boolean;
-  // The time of each consecutive failure.
-  failures: number[];
-}
-
-export const headersWith = (key: string): Record<string, string> => ({
-  ...VERSION_HEADER,
-  authorization: `Bearer ${key}`,
-  "content-type": "application/json",
-});
 
 /**
  * Waits before a retry. The delay stays well below ten seconds, because a worker that is disconnected for that long
@@ -85,25 +35,6 @@ export const headersWith = (key: string): Record<string, string> => ({
 export function backOff(failures: number, error?: MusterError): Promise<void> {
   const ms = Number(error?.details.retry_after_ms ?? 0) + 125 * 2 ** Math.min(failures, 4) * (1 - Math.random() / 2);
   return new Promise((resolve) => setTimeout(resolve, ms));
-}
-
-export const deliveryUnknown = (cause: string): MusterError =>
-  new MusterError(
-    `The message may or may not have arrived, so it was not sent again. Send it again if a duplicate does no harm. ${cause}`,
-    DELIVERY_UNKNOWN,
-  );
-
-/**
- * Returns whether a failed request has certainly not been carried out. `status` is undefined if there was no response.
- * All three libraries share this rule.
- */
-function hadNoEffect(failure: Unavailable, status: number | undefined): boolean {
-  if (status === undefined) {
-    // Other codes, such as EHOSTUNREACH, can also end an open connection, so only the system call tells them apart.
-    return CONNECT_ERROR_CODES.includes(String(failure.details.cause)) || failure.details.syscall === "connect";
-  }
-  const isClientError = status >= 400 && status < 500;
-  return isClientError || failure.code === "draining" || failure.code === "starting";
 }
 
 export function pathOf(collection: string, name: string): string {
@@ -185,14 +116,6 @@ export class Api {
   /** Returns the whole response, including the fields beside `data`. */
   async getEnvelope<T>(path: string): Promise<T> {
     return (await this.#envelope("GET", path, undefined)) as T;
-  }
-
-  /**
-   * Sends a request that must not be carried out twice. It is retried only if it has certainly had no effect.
-   * Otherwise the error has the code `DELIVERY_UNKNOWN`.
-   */
-  async postAtMostOnce<T>(path: string, body: object): Promise<T> {
-    return (await this.#envelope("POST", path, body, { isRepeatable: false })) as T;
   }
 
   /** Like `request`, but does not retry if the server is unavailable. */
@@ -353,23 +276,23 @@ export class Api {
     }
   }
 
-  unreachable(reason: string, syscall?: string): Unavailable {
+  unreachable(reason: string): Unavailable {
     const proxy = this.#route?.proxy;
     const route = proxy ? ` through the proxy ${proxy}` : "";
     const advice = proxy ? "add Muster's host name to NO_PROXY" : "start it with `muster dev`";
     return new Unavailable(
       `Cannot reach Muster at ${this.url}${route} (${reason}): ${advice}, or correct MUSTER_URL.`,
       "unreachable",
-      syscall ? { cause: reason, syscall } : { cause: reason },
+      { cause: reason },
     );
   }
 
-  async #envelope(method: string, path: string, body?: object, { isRepeatable = true } = {}): Promise<Envelope> {
+  async #envelope(method: string, path: string, body?: object): Promise<Envelope> {
     const init = { method, body: body ? JSON.stringify(body) : null };
     const retryState: RetryState = { key: await this.key.current(), failures: [] };
     for (;;) {
       try {
-        return await this.#sendOnce(path, { ...init, headers: headersWith(retryState.key) }, { isRepeatable });
+        return await this.#sendOnce(path, { ...init, headers: headersWith(retryState.key) });
       } catch (error) {
         await this.#prepareRetry(error, retryState);
       }
@@ -386,33 +309,26 @@ export class Api {
     }
   }
 
-  async #sendOnce(path: string, init: Omit<HttpRequest, "signal">, { isRepeatable = true } = {}): Promise<Envelope> {
+  async #sendOnce(path: string, init: Omit<HttpRequest, "signal">): Promise<Envelope> {
     await this.checkVersion();
-    return this.#exchange(path, init, { isRepeatable });
+    return this.#exchange(path, init);
   }
 
-  async #exchange(path: string, init: Omit<HttpRequest, "signal">, { isRepeatable = true } = {}): Promise<Envelope> {
+  async #exchange(path: string, init: Omit<HttpRequest, "signal">): Promise<Envelope> {
     this.#activeRequests += 1;
     if (this.#activeRequests > CONCURRENT_REQUESTS) await new Promise<void>((resolve) => this.#queued.push(resolve));
 
-    let status: number | undefined;
     try {
       const connection = new AbortController();
       const sendingMs = init.body instanceof Blob ? init.body.size / UPLOAD_BYTES_PER_MS_MIN : 0;
       const request = this.#fetch(path, { ...init, signal: connection.signal });
       const response = await this.#withTimeout(request, connection, sendingMs);
-      status = response.status;
 
       const envelope = parse(await this.#withTimeout(response.text(), connection));
       const isFromMuster = RESULT_FIELDS.some((field) => field in envelope);
       if (isFromMuster) this.#retryForMs = OUTAGE_MS;
       if (!response.ok || !isFromMuster) throw this.#responseError(response.status, envelope);
       return envelope;
-    } catch (error) {
-      if (!isRepeatable && error instanceof Unavailable && !hadNoEffect(error, status)) {
-        throw deliveryUnknown(error.message);
-      }
-      throw error;
     } finally {
       this.#activeRequests -= 1;
       this.#queued.shift()?.();
@@ -432,8 +348,8 @@ export class Api {
     try {
       return await receiving;
     } catch (error) {
-      const { cause, code, message } = error as Error & { code?: string; cause?: { code?: string; syscall?: string } };
-      throw this.unreachable(cause?.code ?? (message || String(code)), cause?.syscall);
+      const { cause, code, message } = error as Error & { code?: string; cause?: { code?: string } };
+      throw this.unreachable(cause?.code ?? (message || String(code)));
     } finally {
       clearTimeout(timer);
     }

@@ -5,7 +5,7 @@
 import { discover as find, type DiscoveredAgent, type DiscoverOptions } from "../../client/agents/discovery.js";
 import { sendMessage } from "../../client/agents/messaging.js";
 import type { Peer } from "../../client/channels/events.js";
-import { listPeers, type OnDoubt, publishData, sendDirect } from "../../client/channels/requests.js";
+import { listPeers, publishData, sendDirect } from "../../client/channels/requests.js";
 import { MusterError } from "../../client/errors.js";
 import { agentName, type AgentTarget } from "../../client/tasks/targets.js";
 import type { Fields } from "../../client/values.js";
@@ -13,7 +13,6 @@ import type { Attempt } from "../attempt/attempt.js";
 import { Fatal } from "../errors.js";
 import { signerOf } from "../deals/negotiation-moves.js";
 import { checkedJson } from "../replay/encoding.js";
-import { messageRepeated } from "../stops.js";
 import { idempotencyKey, requestStep } from "./steps.js";
 
 /** The handler for the direct messages of agents. */
@@ -34,23 +33,16 @@ export async function send(attempt: Attempt, agent: AgentTarget, type: string, r
   );
 }
 
-/** Returns the function to call if a message may have been sent, and the server cannot drop a repeat. */
-function stopBeforeRepeat(attempt: Attempt, stepName: string): OnDoubt {
-  return () => attempt.stop(messageRepeated(stepName));
+/** A mismatch means that an interrupted try has sent the message, and that the data has changed since. */
+function ignoreMismatch(error: unknown): void {
+  if (!(error instanceof MusterError && error.code === "idempotency_mismatch")) throw error;
 }
 
 export async function publish(attempt: Attempt, channel: string, rawValue: unknown): Promise<void> {
   const data = checkedJson("the data to publish", rawValue) ?? null;
   const name = `publish to ${channel}`;
   await requestStep(attempt, { name, about: data, isEffect: true }, async () => {
-    const { wasInterrupted } = attempt.scope();
-    const key = await idempotencyKey(attempt);
-    try {
-      await publishData(attempt.api, channel, data, key, stopBeforeRepeat(attempt, name), wasInterrupted);
-    } catch (error) {
-      // A mismatch means that an interrupted try has published, and that the data has changed since.
-      if (!(error instanceof MusterError && error.code === "idempotency_mismatch")) throw error;
-    }
+    await publishData(attempt.api, channel, data, await idempotencyKey(attempt)).catch(ignoreMismatch);
   });
 }
 
@@ -62,9 +54,7 @@ export async function sendToPeer(attempt: Attempt, peerId: string | null, rawVal
   const data = checkedJson("the data to send", rawValue) ?? null;
   const name = `send to peer ${peerId}`;
   await requestStep(attempt, { name, about: data, isEffect: true }, async () => {
-    const onDoubt = stopBeforeRepeat(attempt, name);
-    if (attempt.scope().wasInterrupted) await onDoubt();
-    await sendDirect(attempt.api, peerId, data, await idempotencyKey(attempt), onDoubt, attempt.task.id);
+    await sendDirect(attempt.api, peerId, data, await idempotencyKey(attempt), attempt.task.id).catch(ignoreMismatch);
   });
 }
 

@@ -729,7 +729,6 @@ export class Replay {
     if (formerIds.length > 0) scope.state.former_ids = formerIds;
     if (continuesRecord && state.written) scope.state.written = state.written;
     if (state.idempotency_key) scope.state.idempotency_key = state.idempotency_key;
-    scope.wasInterrupted = status === "running" && state.idempotency_key !== undefined;
     if (state.failures && isOpen(record)) scope.state.failures = state.failures;
   }
 

@@ -153,8 +153,6 @@ export class Scope {
   isRestored = false;
   /** Whether the operation's current try has a record. */
   isRecorded = false;
-  /** Whether an earlier attempt obtained the step's idempotency key, and recorded no outcome. */
-  wasInterrupted = false;
   /** Whether the current try has called its function. */
   isExecuting = false;
   /** True if the operation has lost its race or timed out. Anything that it still does is ignored. */

@@ -1,6 +1,4 @@
-"""What a later attempt knows about a node whose writes were never recorded."""
-
-import asyncio
+"""A node that runs again sends its realtime messages with the same keys."""
 
 import pytest
 from langgraph.types import interrupt
@@ -16,12 +14,13 @@ from muster_agents.langgraph import run
 
 @pytest.fixture
 def published(bench, monkeypatch):
-    """Stands in for a channel without history. The message "crash" makes the worker crash once."""
-    messages = []
+    """Stands in for a channel, which drops a repeated key. The message "crash" makes the worker crash once."""
+    messages, keys = [], set()
 
-    async def publish(api, channel, data, key, on_doubt, may_have_been_sent):
-        if may_have_been_sent:
-            on_doubt()
+    async def publish(api, channel, data, key):
+        if key in keys:
+            return
+        keys.add(key)
         if data == "crash" and data not in messages:
             bench.server._controls.crash_at(1)
         messages.append(data)
@@ -73,31 +72,6 @@ def test_a_retry_does_not_publish_again(bench, published):
     assert published == ["a"]
 
 
-def test_a_message_that_a_node_has_not_awaited_is_sent_after_the_graph(bench, published):
-    async def handler(task):
-        has_ended, sending = asyncio.Event(), []
-
-        async def send_late():
-            await has_ended.wait()
-            await task.publish("news", "late")
-
-        async def announce(state):
-            sending.append(asyncio.create_task(send_late()))
-
-        await run(task, sequence(announce=announce).compile(), {"messages": []})
-        has_ended.set()
-        await asyncio.wait_for(sending[0], 30)
-
-    bench.use(handler)
-    bench.turn()
-    assert published == ["late"]
-
-
-def test_a_crash_during_a_publication_causes_a_warning(bench, published):
+def test_a_crash_during_a_publication_does_not_repeat_it(bench, published):
     use_node(bench, ["a", "crash"])
-    assert (codes(bench.turn()), published) == (["message_repeated"], ["a", "crash", "crash"])
-
-
-def test_messages_beyond_the_marks_are_repeated_with_a_warning(bench, published):
-    use_node(bench, range(101), lambda _: interrupt("Go on?"))
-    assert (codes(bench.turn(answers=["Yes."])), published) == (["message_repeated"], [*range(101), 100])
+    assert (codes(bench.turn()), published) == ([], ["a", "crash"])
