@@ -121,7 +121,9 @@ async fn a_conversation_does_not_expire_while_its_background_work_is_open() {
         .unwrap();
     assert_eq!(node.result(refund.task).await, None);
 
+    // The turn that shows the question ends at the next tick.
     node.cancel(refund.task).await;
+    node.advance(1).await;
     node.advance(2 * DAY).await;
     conversations
         .purge(&CancellationToken::new())

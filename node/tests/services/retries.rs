@@ -127,6 +127,8 @@ async fn a_child_that_is_retried_alone_keeps_its_place_and_its_parents_retry_use
             .await
             .unwrap();
         node.retry(parent, json!({})).await;
+        // The new turn is held until Muster has checked for the failed turn's undos.
+        node.advance(100).await;
         assert_eq!(
             node.call(node.claim().await.unwrap(), "refund", None).await,
             retry

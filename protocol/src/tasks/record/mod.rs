@@ -20,6 +20,7 @@ mod errors;
 mod held_task;
 pub mod hold;
 mod inherited_budget;
+mod inherited_options;
 pub mod last_worker;
 pub mod links;
 pub(crate) mod options;

@@ -13,7 +13,7 @@ use muster_protocol::tasks::record::tags::Tags;
 use muster_protocol::usage::deleted::{DeletedUsage, UsageLabels};
 use muster_protocol::usage::view::{UsageInterval, UsageQuery};
 
-use super::sums::{SUM, read_sum};
+use super::exact_sum::{SUM, read_sum};
 use crate::sql::{Row, Sql, SqlFailure, Value, values};
 use crate::tables::tasks::boundary;
 

@@ -9,6 +9,7 @@
 //! instead.
 
 pub mod deleted;
+mod exact_sum;
 mod gaps;
 mod pages;
 mod reports;

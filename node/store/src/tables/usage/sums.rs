@@ -10,11 +10,12 @@ use muster_protocol::base::ids::{ConversationId, TaskId};
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::tasks::access::is_on_side;
 use muster_protocol::tasks::record::TaskReader;
-use muster_protocol::tasks::record::amounts::{MICROS_PER_UNIT, MeterAmounts};
+use muster_protocol::tasks::record::amounts::MeterAmounts;
 use muster_protocol::tasks::record::tags::{self, Tags};
 use muster_protocol::tasks::selection::CommonTaskFilters;
 use muster_protocol::usage::view::{TaskUsage, UsageQuery, UsageSum, UsageTotals};
 
+use super::exact_sum::{SUM, read_sum};
 use super::pages::{UsagePage, UsageScope};
 use super::{deleted, gaps};
 use crate::SqlStore;
@@ -22,16 +23,6 @@ use crate::sql::{Dialect, Row, Sql, SqlFailure, Value, transaction, values};
 use crate::tables::tasks::{boundary, selection};
 
 const SUMS_MAX: usize = 100_000;
-/// Sums the amounts in two columns, one for the whole units and one for the millionths. A single
-/// sum could overflow, which makes the query fail.
-pub(super) const SUM: &str = "sum(amount / 1000000)::bigint, sum(amount % 1000000)::bigint";
-
-pub(super) fn read_sum(row: &mut Row<'_>) -> Result<i64, SqlFailure> {
-    Ok(row
-        .take::<i64>()?
-        .saturating_mul(MICROS_PER_UNIT)
-        .saturating_add(row.take()?))
-}
 
 pub async fn task_totals(
     sql: &Sql<'_>,

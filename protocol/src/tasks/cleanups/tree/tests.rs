@@ -1,3 +1,5 @@
+//! Tests the order in which a task runs its own cleanups and the undos of its descendants.
+
 use super::*;
 use crate::base::ids::AgentId;
 use crate::base::json::Json;
