@@ -8,7 +8,7 @@ use std::error::Error;
 use std::io::{self, ErrorKind};
 use std::sync::Arc;
 use std::time::Duration;
-use std::{fmt, iter};
+use std::iter;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
@@ -137,7 +137,7 @@ impl Connector {
     pub(crate) fn proxy(&self) -> io::Result<Option<&Proxy>> {
         match &self.proxy {
             Ok(proxy) => Ok(proxy.as_deref()),
-            Err(message) => Err(io::Error::new(ErrorKind::InvalidInput, message)),
+            Err(message) => Err(io::Error::new(ErrorKind::InvalidInput, message.clone())),
         }
     }
 

@@ -19,6 +19,7 @@ pub mod dispute;
 mod errors;
 pub mod hold_view;
 mod inherited_budget;
+mod inherited_options;
 pub mod key_seed;
 pub mod last_worker;
 pub mod links;

@@ -27,6 +27,52 @@ const PAGE_ITEMS_MAX = 100;
 const DEFAULT_LIMIT = 100;
 /** Every successful response of Muster has one of these fields. Only the endpoints at `/v1` do not use `data`. */
 const RESULT_FIELDS = ["data", "token", "delivered", "peers", "peerId"];
+const ERROR_CLASSES: Record<number, typeof MusterError> = {
+  401: Unauthorized,
+  403: Unauthorized,
+  404: NotFound,
+  409: Conflict,
+};
+
+/** The server URL and the credential for a connection. */
+export interface ConnectionOptions {
+  /** The URL of the Muster server. The default is `MUSTER_URL` from the environment or from `./.env`. */
+  url?: string | undefined;
+  /**
+   * An agent key. A client can also use an end-user token. If you pass a function, it is called for each request,
+   * stream and WebSocket connection. The function is called again if the server rejects the key.
+   */
+  key?: string | KeyFunction | undefined;
+}
+
+export const CONNECTION_OPTIONS = ["url", "key"];
+
+interface Envelope {
+  data?: unknown;
+  meta?: { pagination?: { cursor: string | null } };
+  errors?: { message: string; field?: string | null; details?: Fields }[];
+  token?: string;
+  error?: string;
+  message?: string;
+}
+
+/** The state of one request or stream across its retries. */
+interface RetryState {
+  /**
+   * The key for the next try. Retries keep the same key until the server rejects it. They avoid calling the
+   * application's key function again, because that function may also fail during an outage.
+   */
+  key: string;
+  hasRenewed?: boolean;
+  // The time of each consecutive failure.
+  failures: number[];
+}
+
+export const headersWith = (key: string): Record<string, string> => ({
+  ...VERSION_HEADER,
+  authorization: `Bearer ${key}`,
+  "content-type": "application/json",
+});
 
 /**
  * Waits before a retry. The delay stays well below ten seconds, because a worker that is disconnected for that long

@@ -6,7 +6,7 @@
 // `orderTimer` before it continues. These functions wait until it is certain that no other branch finished earlier.
 
 import { validateSchema, type Schema } from "../../client/typed/schema.js";
-import { createHash, randomUUID } from "node:crypto";
+import { createHash } from "node:crypto";
 import type { TaskType } from "../../client/typed/task-type.js";
 import { RejectedOption } from "../../client/errors.js";
 import { isFields } from "../../client/values.js";
