@@ -4,7 +4,7 @@ import assert from "node:assert/strict";
 import { readFileSync } from "node:fs";
 import { test } from "node:test";
 import { RecordedPath, targetPrefixOf } from "../typescript/dist/worker/replay/recorded-path.js";
-import { FORMAT, keyPrefixOf, Records } from "../typescript/dist/worker/replay/records.js";
+import { keyPrefixOf, Records } from "../typescript/dist/worker/replay/records.js";
 import { begin, complete, operationOf, Server } from "./server.mjs";
 
 const casesOf = (name) => Object.entries(JSON.parse(readFileSync(new URL(name, import.meta.url), "utf8")));
@@ -19,7 +19,7 @@ function withDefaults([key, fields], index) {
 for (const [title, { records: stored, actions }] of casesOf("paths.json")) {
   test(title, () => {
     const records = new Records(stored.map(withDefaults));
-    const path = new RecordedPath(records.inside(""), records.firstGap, records.lowestFormat < FORMAT);
+    const path = new RecordedPath(records, "");
     const handlers = {
       begin(key) {
         path.begin(keyPrefixOf(key).slice(1));

@@ -70,6 +70,7 @@ function run(actions) {
     },
     cannot_commit: (key) => assert.ok(!replay.mayCommit(scopes[key])),
     fail: (key) => replay.recordFailure(scopes[key], FAILURE, { error: {} }),
+    next_try: (key) => replay.restart(scopes[key], FAILURE),
     wait: (key) => replay.setWait(scopes[key], { until: 1 }),
     leave: (key) => replay.leave(scopes[key]),
     prepare_retry: (keys) => assert.deepEqual(keysOf(replay.failures.prepareRetry(FAILURE, replay.root).failed), keys),

@@ -5,6 +5,7 @@ import { once } from "node:events";
 import { mock, test } from "node:test";
 import { setImmediate as nextTurn, setTimeout as sleep } from "node:timers/promises";
 import { z } from "../typescript/node_modules/zod/index.js";
+import { MusterError } from "../typescript/dist/client/errors.js";
 import { RetryLater } from "../typescript/dist/worker/errors.js";
 import { callHandler, withType } from "../typescript/dist/worker/runtime/consumer.js";
 import { tolerateInterruptions } from "../typescript/dist/worker/runtime/uncaught.js";
@@ -70,6 +71,29 @@ test("a replay gets the defaults of the first attempt, and what is not data is c
   const schema = z.object({ items: z.array(item), at }).transform((order) => ({ ...order, total: Math.max }));
   const { inputs } = await inputsOf(schema, { items: [{}, { id: 7 }] });
   assert.deepEqual(inputs[1], inputs[0]);
+});
+
+test("a field that a transform adds is not stored", async () => {
+  const schema = z.object({ euros: z.number().default(40) }).transform((order) => ({ ...order, token: "secret" }));
+  const { inputs, model } = await inputsOf(schema, {});
+  assert.deepEqual(inputs[1], { euros: 40, token: "secret" });
+  assert.doesNotMatch(JSON.stringify([...model.records.values()]), /secret/);
+});
+
+test("a vote that is opened again has the same timeout, which includes its wait to open", async () => {
+  const model = new TaskModel();
+  const periods = [];
+  const team = crypto.randomUUID();
+  const full = new MusterError("full", "limit_reached", { retry_after_ms: 1_000 });
+  model.routes.votes = ({ period_s }) => {
+    periods.push(period_s);
+    throw periods.length === 1 ? full : new Error("no response");
+  };
+
+  const handler = (task) => task.vote(team, "Ship?", ["yes", "no"], { timeoutMs: 60_000 });
+  await model.run(handler);
+  await model.run(handler);
+  assert.deepEqual(periods, [60, 59, 59]);
 });
 
 test("a replay whose input is no longer valid is held", async () => {

@@ -51,7 +51,6 @@ class ChildStreams(unittest.TestCase):
             (0, "stream.chunk", {"seq": 4, "content": "d"}),
             (0, "stream.error", {"error": {"type": "chunks_lost"}}),
             (3, "stream.done", {"result": None}),
-            (2, "stream.restart", {"keep_seq": 0}),
         ]:
             feed(stream := joined(0, relayed=relayed), "ab")
             with self.subTest(name), self.assertRaisesRegex(MusterError, "cannot be relayed"):

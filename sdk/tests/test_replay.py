@@ -83,6 +83,9 @@ class ReplayTest(unittest.TestCase):
                     replay.save()
             case ["fail", key]:
                 replay.record_failure(scopes[key], FAILURE, {"error": {}})
+            case ["next_try", key]:
+                replay.failures.prepare_retry(FAILURE, scopes[key])
+                replay.restart(scopes[key])
             case ["wait", key]:
                 replay.set_wait(scopes[key], Wait(until=1))
             case ["leave", key]:

@@ -10,9 +10,10 @@ import threading
 import uuid
 from unittest import mock
 
+import pydantic
 from test_error_handling import HandlerTest, StoredTask
 
-from muster_agents import RetryLater, Step, TaskType
+from muster_agents import MusterError, RetryLater, Step, TaskType, Unavailable
 from muster_agents._attempt import children, unstopped_steps
 from muster_agents._operations import steps
 from muster_agents._operations.cleanup_notices import log_if_cleanup_has_moved
@@ -170,6 +171,33 @@ class SilentRepeats(HandlerTest):
         self.task.view["input"] = {"number": 7}
         await self.endings(with_type(order, TaskType("order", Order)), 2)
         self.assertEqual(self.effects[0], self.effects[1])
+
+    async def test_a_field_that_the_input_s_schema_lacks_is_not_stored(self):
+        class Job(pydantic.BaseModel, extra="allow"):
+            euros: int = 40
+
+            def model_post_init(self, _context):
+                self.token = "secret"
+
+        self.task.view["input"] = {}
+        await self.task.attempt(with_type(lambda task, _: task.step("a", lambda: 1), TaskType("job", Job)))
+        self.assertEqual(self.task.record("a")["state"]["defaults"], [[["euros"], 40]])
+
+    async def test_a_vote_that_is_opened_again_has_the_same_timeout(self):
+        periods = []
+        team = str(uuid.uuid4())
+        full = MusterError("full", "limit_reached", {"retry_after_ms": 1_000})
+
+        async def open_vote(_method, _path, body):
+            periods.append(body["period_s"])
+            raise full if len(periods) == 1 else Unavailable("no response")
+
+        async def handler(task):
+            await task.vote(team, "Ship?", ["yes", "no"], timeout=60)
+
+        self.task.request = open_vote
+        await self.endings(handler, 2)
+        self.assertEqual(periods, [60, 59, 59])
 
     async def test_a_step_that_gets_the_result_of_other_arguments_is_reported_unless_it_has_an_id(self):
         async def order(task):

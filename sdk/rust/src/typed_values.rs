@@ -19,6 +19,9 @@ use crate::error::{Error, Result};
 use crate::json::{into_record, object_or_default, or_default, view};
 use crate::parts::{DataPart, PartView, TurnMessage};
 
+/// A value that shows whether a type reads a field.
+const FIELD_MARKER: &str = "muster-field-marker";
+
 /// The fields that identify an input as a text or a chat message.
 #[derive(Default, Deserialize)]
 #[serde(default)]
@@ -171,19 +174,26 @@ impl<T: Serialize + DeserializeOwned> DecodedInput<T> {
         // A serializer's error must not fail a task whose input is valid.
         let written = serde_json::to_value(&self.value).unwrap_or_default();
         let mut defaults = filled_defaults(&self.sent, &written);
-        // A field may only seem to be missing, because the client has used its alias.
-        if self.with_defaults(&defaults).is_none() {
-            let mut is_readable = HashMap::new();
-            defaults.retain(|default| {
-                let names = default.0.iter().filter_map(Value::as_str);
-                let field: Vec<_> = names.map(str::to_owned).collect();
-                let alone = std::slice::from_ref(default);
-                *is_readable
-                    .entry(field)
-                    .or_insert_with(|| self.with_defaults(alone).is_some())
-            });
-        }
+        let mut is_needed = HashMap::new();
+        defaults.retain(|default| {
+            let names = default.0.iter().filter_map(Value::as_str);
+            let field: Vec<_> = names.map(str::to_owned).collect();
+            *is_needed
+                .entry(field)
+                .or_insert_with(|| self.reads_field(default))
+        });
         defaults
+    }
+
+    /// Returns whether the client could have sent this field. It may only seem to be missing, because
+    /// the client has used its alias. Or the application's code may fill it, perhaps with a secret.
+    fn reads_field(&self, default: &FilledDefault) -> bool {
+        let marked = (default.0.clone(), json!([[FIELD_MARKER]]));
+        let is_ignored = self
+            .with_defaults(&[marked])
+            .and_then(|value| serde_json::to_string(&value).ok())
+            .is_some_and(|written| !written.contains(FIELD_MARKER));
+        !is_ignored && self.with_defaults(std::slice::from_ref(default)).is_some()
     }
 
     /// Reads the input again with the defaults of an earlier attempt, if they fit.

@@ -2,8 +2,8 @@
 
 import assert from "node:assert/strict";
 import { until } from "../../harness/server.mjs";
-import { ONE_SLOT, replayed, step } from "./long-running.mjs";
-import { answer, failureOf, questionOf, textOf, warningsOf } from "./project.mjs";
+import { ONE_SLOT, openGate, replayed, step } from "./long-running.mjs";
+import { answer, failureOf, partsOf, questionOf, textOf, warningsOf } from "./project.mjs";
 
 const NEW_RELEASE = { env: { RELEASE: "new" } };
 const WAIT = ["receive", "go"];
@@ -11,6 +11,19 @@ const noting = (name, ...more) => step(name, ["note", name], ...more);
 /** Fails in the first attempt, and asks for the next try at once. */
 const SHIP = noting("ship", ["first", [["retry", 0]]]);
 const RENAMED = ["byRelease", [noting("charge")], [noting("pay")]];
+const GREETING = ["first", [["write", "Hi. "]], [["write", "Hello. "]]];
+/** Outdates the stream, if the second attempt comes here. */
+const SIGNED_GREETING = [GREETING, step("sign")];
+/** A worker parks a task at once for a wait of this length. */
+const LONG_MS = 2_200;
+
+const streamed = (...script) => ["hire", "child", { to: "script", stream: true }, script];
+
+/** Returns the first part that fits, as a live reader gets it. */
+async function livePart(task, fits) {
+  for await (const part of task.parts()) if (fits(part)) return part;
+  return assert.fail("the task has ended without such a part");
+}
 
 const holdOf = (task) => until("the task is held", async () => (await task.get()).hold);
 
@@ -91,7 +104,8 @@ export const REPLAY_CASES = {
 
   async "a step's timeout and a cancellation reach a step whose task is parked"(projects) {
     const project = await projects.withWorker(ONE_SLOT);
-    const timed = await project.submit([["try", [["stepWith", { name: "tool", timeoutMs: 1_000 }, [WAIT]]]]]);
+    const tool = ["stepWith", { name: "tool", timeoutMs: 1_000, repeatable: true }, [WAIT]];
+    const timed = await project.submit([["try", [tool]]]);
     assert.match(await timed.result(), /took longer than/);
 
     const cancelled = await project.submit([step("tool", ["onStop", [WAIT]])]);
@@ -102,10 +116,123 @@ export const REPLAY_CASES = {
 
   async "text that differs in a replay replaces the stream"(projects) {
     const project = await projects.withWorker(ONE_SLOT);
-    const greeting = ["first", [["write", "Hi. "]], [["write", "Hello. "]]];
-    const task = await replayed(project, [greeting, noting("sign", ["write", "Signed."])]);
+    const task = await replayed(project, [GREETING, noting("sign", ["write", "Signed."])]);
     await task.result();
     assert.deepEqual([await textOf(task), project.notes(task)], ["Hello. Signed.", ["sign"]]);
+  },
+
+  async "a restarted stream gets the parts of its open waits again, and no message arrives early"(projects) {
+    const project = await projects.withWorker(ONE_SLOT);
+    const restarting = ["catch", [step("bad", ["write", "Bad."], step("inner"), ["throw", "no"])], []];
+    const waits = [
+      "all",
+      [["confirm", "Send?"]],
+      [streamed(WAIT)],
+      [WAIT, restarting, step("good", ["write", "Good."])],
+    ];
+    const task = await project.submit([["pending"], step("sign"), waits, ["pending"]]);
+    await questionOf(task);
+    await project.parked(task);
+    await task.send("late");
+    await task.notify("go");
+
+    await livePart(task, ({ text }) => text === "Good.");
+    await project.parked(task);
+    const [child] = await project.children(task);
+    await project.client.task(child.id).notify("go");
+    await answer(task, true);
+    const [early, , late] = await task.result();
+    assert.deepEqual([early, late, await textOf(task)], [[], ["late"], "Good."]);
+    assert.deepEqual(
+      (await partsOf(task, "task")).map(({ status }) => status),
+      ["pending", "completed"],
+    );
+    const [[call], [answered]] = [await partsOf(task, "tool_call"), await partsOf(task, "answer")];
+    assert.ok(call.seq < answered.seq, "readers get the approval's call before the answer");
+  },
+
+  async "a kept task takes back a failed step's text, although it is parked twice before it writes"(projects) {
+    const project = await projects.withWorker(ONE_SLOT);
+    const bad = ["catch", [step("bad", ["write", "Bad."], ["throw", "no"])], []];
+    const flaky = ["stepWith", { name: "flaky", retries: 1, backoffMs: LONG_MS }, [["once", "a", [["throw", "no"]]]]];
+    const task = await project.submit([noting("tool", bad, flaky, ["write", "Good."])]);
+    assert.deepEqual([await textOf(task), project.notes(task)], ["Good.", ["tool"]]);
+  },
+
+  async "a streamed child that replaces its text does so in its parent's stream, and no step runs again"(projects) {
+    const project = await projects.withWorker();
+    const places = {
+      handler: (call) => [noting("handler"), call],
+      inside: (call) => [noting("inside", call)],
+      beside: (call) => [["all", [call], [["gate", "beside"], noting("beside", ["gate", "end"])]]],
+    };
+
+    for (const [name, place] of Object.entries(places)) {
+      const restart = [
+        "first",
+        [
+          ["gate", `restart-${name}`],
+          ["retry", 0],
+        ],
+      ];
+      const task = await project.submit(place(streamed(...SIGNED_GREETING, restart, ["write", "Bye."])));
+      await livePart(task, ({ text }) => text === "Hi. ");
+      await openGate(project, name);
+      await project.noted(task, name);
+      await openGate(project, `restart-${name}`);
+      const [child] = await project.children(task);
+      await project.client.task(child.id).result();
+      if (name === "beside") await openGate(project, "end");
+      assert.deepEqual([await textOf(task), project.notes(task)], ["Hello. Bye.", [name]]);
+    }
+  },
+
+  async "a step runs once although its streamed child needs the task's slot"(projects) {
+    const project = await projects.withWorker(ONE_SLOT);
+    const child = streamed(["write", "A"], step("a"), ["write", "B"], ["first", [["retry", 0]]]);
+    const task = await project.submit([noting("tool", child)]);
+    assert.deepEqual([await textOf(task), project.notes(task)], ["AB", ["tool"]]);
+  },
+
+  async "a step that waits beside a branch that fails runs again with the same key"(projects) {
+    const project = await projects.withWorker();
+    const failing = [
+      ["receive", "fail"],
+      ["first", [["retry", 0]]],
+    ];
+    const task = await project.submit([["all", [step("tool", ["key"], WAIT)], failing]]);
+    await until("the step has its key", () => project.notes(task).length > 0);
+    await task.notify("fail");
+    await until("the step runs again", () => project.notes(task).length > 1);
+    await task.notify("go");
+    await task.result();
+    assert.equal(new Set(project.notes(task)).size, 1);
+  },
+
+  async "a new question is asked only once readers have the text before it"(projects) {
+    const project = await projects.withWorker(ONE_SLOT);
+    const question = ["approve", "Send?", "send"];
+    const missedMark = await project.submit([
+      GREETING,
+      [
+        "first",
+        [
+          ["sleep", 1],
+          ["retry", 0],
+        ],
+      ],
+      question,
+    ]);
+    await questionOf(missedMark);
+    await answer(missedMark, true);
+    await missedMark.result();
+    const [[text], [asked]] = [await partsOf(missedMark, "text"), await partsOf(missedMark, "wait")];
+    assert.deepEqual([await textOf(missedMark), text.seq < asked.seq], ["Hello. ", true]);
+
+    // A restart of the stream would repeat the step, whose text could then differ again.
+    const inStep = await project.submit([step("tool", ...SIGNED_GREETING, ["first", [["retry", 0]]], question)]);
+    await until("it ends or asks", async () => (await inStep.get()).error ?? (await inStep.questions())[0]);
+    assert.equal((await inStep.get()).error?.type, "replay_diverged");
   },
 
   async "an approval does not cover text that differs from what the person saw"(projects) {
@@ -149,6 +276,37 @@ export const HOLD_CASES = {
     assert.deepEqual(project.notes(...tasks).sort(), [...tasks.map(() => "after"), "charge", "charge"]);
     assert.deepEqual([(await project.children(renamed)).length, (await project.children(reworded)).length], [0, 1]);
     assert.equal((await renamed.get()).hold, undefined);
+  },
+
+  async "code that does not match leaves nothing behind that the rollback must follow"(projects) {
+    const project = await projects.fresh();
+    const oldCode = [["all", [step("tool", ["receive", "tool"])], [noting("charge")]]];
+    const newCode = [["try", [step("tool", ["write", "Half"], ["throw", "no"])]]];
+    const old = await project.worker(ONE_SLOT);
+    const caught = await project.submit([["byRelease", oldCode, newCode]]);
+    const reworded = await project.submit([
+      ["writeWith", "draft", "release"],
+      ["approve", "Send?", "send"],
+    ]);
+    await Promise.all([project.parked(caught), project.parked(reworded)]);
+    await old.kill("SIGTERM");
+    await Promise.all([caught.notify("tool"), answer(reworded, true)]);
+
+    await project.worker(NEW_RELEASE);
+    await Promise.all([caught, reworded].map(holdOf));
+    await project.worker();
+    await until("it ends", async () => (await caught.get()).status === "completed", 15_000);
+    await reworded.result();
+    assert.deepEqual([project.notes(caught), (await partsOf(reworded, "text"))[0].seq], [["charge"], 1]);
+  },
+
+  async "a kept task continues on any of its worker's connections"(projects) {
+    const project = await projects.fresh();
+    await project.worker({ slots: 200 });
+    const tasks = [];
+    for (let count = 0; count < 8; count += 1) tasks.push(await project.submit([noting("tool", ["sleep", LONG_MS])]));
+    await Promise.all(tasks.map((task) => task.result()));
+    assert.equal(project.notes(...tasks).length, tasks.length);
   },
 
   async "a strict worker fails a task that does not match"(projects) {

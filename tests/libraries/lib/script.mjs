@@ -249,6 +249,8 @@ const INSTRUCTIONS = {
   /** With a timeout, the default is to approve. */
   approve: (task, prompt, id, timeoutMs) =>
     task.approve(prompt, { id, to: "owner", ...(timeoutMs && { default: true, timeoutMs }) }),
+  /** An approval for the client, which has a tool call in the stream. */
+  confirm: (task, prompt) => task.approve(prompt),
   ask: (task, prompt, answer, timeoutMs) => task.ask(prompt, { default: answer, timeoutMs }),
   askFor: (task, prompt, schema) => task.ask(prompt, { schema }),
   askWithin: (task, prompt, timeoutMs) => task.ask(prompt, { timeoutMs }),
@@ -350,6 +352,8 @@ const INSTRUCTIONS = {
   log: (_, line) => console.warn(line),
   deep: (_, levels) => nested(levels),
   value: (_, value) => value,
+  /** A value that has a plain JSON form, but that a step stores with tags. */
+  tagged: () => [{ 1: new Date(0) }],
   large: (_, bytes) => "x".repeat(bytes),
   note,
   /** Work that the library knows nothing of. */

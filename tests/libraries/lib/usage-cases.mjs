@@ -96,28 +96,19 @@ export const USAGE_CASES = {
     assert.deepEqual([project.notes(task), (await task.usage()).own], [["a", "b", "c"], { requests: "3" }]);
   },
 
-  async "a step that has made a blocking call waits for a rate on its worker"(projects) {
+  async "code that a replay would repeat does not acquire again because it waits for a rate"(projects) {
     const project = await projects.withWorker({ slots: 1 });
-    await project.client.rule("rate", { use: { requests: 1 }, every_ms: 3_000 });
-    const acquire = ["acquire", { requests: 1 }];
-    const task = await project.submit([
-      ["step", "first", [acquire]],
-      ["step", "second", [["note", "sent"], ["block", 80], acquire]],
-    ]);
-    await task.result();
-    assert.deepEqual(project.notes(task), ["sent"]);
-  },
-
-  async "a step that has awaited other work after an inner step waits for a rate on its worker"(projects) {
-    const project = await projects.withWorker({ slots: 1 });
-    await project.client.rule("rate", { use: { requests: 1 }, every_ms: 3_000 });
-    const acquire = ["acquire", { requests: 1 }];
-    const task = await project.submit([
-      ["step", "first", [acquire]],
-      ["step", "second", [["step", "inner", []], ["note", "sent"], ["pause", 20], acquire]],
-    ]);
-    await task.result();
-    assert.deepEqual(project.notes(task), ["sent"]);
+    await project.client.rule("rate", { use: { requests: 1 }, every_ms: 2_500 });
+    const twice = [
+      ["acquire", { requests: 1 }],
+      ["step", "between", []],
+      ["acquire", { requests: 1 }],
+    ];
+    for (const script of [twice, [["stepWith", { name: "tool", repeatable: true }, twice]]]) {
+      const task = await project.submit(script);
+      await until("it ends", async () => (await task.get()).status === "completed", 20_000);
+      assert.deepEqual((await task.usage()).own, { requests: "2" });
+    }
   },
 
   async "a step whose earlier work is in an inner step does not time out while it waits for a rate"(projects) {

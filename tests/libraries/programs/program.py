@@ -387,6 +387,8 @@ async def execute(task, instruction):
             return await task.approve(prompt, id=id, to="owner")
         case "approve", prompt, id, ms:
             return await task.approve(prompt, id=id, to="owner", default=True, timeout=ms / 1000)
+        case "confirm", prompt:
+            return await task.approve(prompt)
         case "ask", prompt:
             return await task.ask(prompt)
         case "ask", prompt, default, ms:
@@ -535,6 +537,8 @@ async def execute(task, instruction):
             return await run(task, script) if is_first(name) else None
         case "log", line:
             logging.getLogger("app").warning(line)
+        case ["tagged"]:
+            return ({1: "1970-01-01T00:00:00.000Z"},)
         case "deep", levels:
             return json.loads(f"{'[' * levels}0{']' * levels}")
         case "value", value:

@@ -107,6 +107,11 @@ fn a_replay_gets_the_random_defaults_of_the_first_attempt() {
         count: u32,
         #[serde(default = "rand::random")]
         reference: u64,
+        #[serde(skip_deserializing, default = "secret")]
+        token: String,
+    }
+    fn secret() -> String {
+        "not stored".into()
     }
 
     let sent = json!([{ "count": 1, "reference": 5 }, { "count": 2 }, { "amount": 3 }]);

@@ -203,6 +203,7 @@ async fn execute(task: &Task, instruction: &Value) -> Result<Value> {
         "catchIf" => Box::pin(errors::catch_if(task, instruction)).await?,
         "askFor" => task.ask(text(a)).schema(b.clone()).await?,
         "approve" => Box::pin(approve(task, [a, b, c])).await?.into(),
+        "confirm" => task.approve(text(a)).await?.into(),
         "ask" if b.is_null() => task.ask(text(a)).await?,
         "askWithin" => task.ask(text(a)).timeout(ms(b)).await?,
         "ask" => task.ask(text(a)).default(b.clone()).timeout(ms(c)).await?,

@@ -226,6 +226,11 @@ class Attempt:
         return (self.has_budget and not is_recently_checked) or self.is_budget_spent
 
     @property
+    def has_blocked_commits(self) -> bool:
+        """Whether an operation waits for another branch to commit its output."""
+        return bool(self._blocked)
+
+    @property
     def is_for_own_agent(self) -> bool:
         return self.task["client_agent_id"] == self.task["provider_agent_id"]
 
@@ -389,7 +394,7 @@ class Attempt:
             if not scope.is_restored and operation.kind not in ("", "branch"):
                 await going_on.check_new_operation(self, scope, scope.key, operation.kind, operation.label)
             if operation.kind in ("question", "approval"):
-                replay.written.check_question(scope, replay.records.get(scope.key))
+                await going_on.before_question(self, scope)
             if not is_finished(replay.records.get(scope.key)):
                 await going_on.restart_outdated_stream(self, scope)
             has_ended_before = scope.order is not None
@@ -506,6 +511,14 @@ class Attempt:
             scope.buffered_parts.append(part)
         await self.commit(scope, lambda: [self.replay.record(scope, {**changes, "status": "waiting"})["key"]])
 
+    async def resume_waiting(self, scope: Scope, record: Record, part: Part) -> None:
+        """Continues a wait that an earlier attempt began with this part. A restarted stream lacks the part."""
+        # A record that was converted from a checkpoint has never had `marks`.
+        if "marks" in record or self.replay.records.format_of(scope.key) == 0:
+            scope.permanent_parts.append(part)
+        else:
+            await self.begin(scope, {}, part)
+
     async def finish(self, scope: Scope, changes: RecordChanges, part: Part | None = None) -> None:
         """Commits an operation's end."""
         if part:
@@ -613,6 +626,9 @@ class Attempt:
     async def flush(self) -> None:
         """Waits until the server has stored all output, records and log lines, or has rejected some."""
         replay = self.replay
+        # Code that does not match must change nothing for the code that a rollback brings back.
+        if self.fatal_error and stops.is_mismatch(self.fatal_error):
+            replay.records.take_pending()
         while replay.records.has_pending or not replay.logs.is_empty:
             replay.save()
         self.send_outbox()

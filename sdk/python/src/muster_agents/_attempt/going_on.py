@@ -50,6 +50,15 @@ async def restart_outdated_stream(attempt: "Attempt", scope: Scope) -> None:
         await _await_new_attempt(attempt, scope)
 
 
+async def before_question(attempt: "Attempt", scope: Scope) -> None:
+    """Leaves a new question to a replay, if readers lack some of the output before the question."""
+    replay = attempt.replay
+    if replay.written.check_question(scope, replay.records.get(scope.key), replay.unrepeatable_steps):
+        await restart_outdated_stream(attempt, scope)
+        # The worker keeps the task for a step of another branch, and drops it once that step has ended.
+        await attempt.wait(scope, Wait(), lambda: False)
+
+
 async def before_write(attempt: "Attempt", scope: Scope) -> None:
     if scope.recorded_path:
         scope.recorded_path.go_on(NEXT_WRITE)
@@ -180,7 +189,9 @@ def _note_caught_failures(attempt: "Attempt", scope: Scope, next: str | None) ->
     scope.new_failures = []
     records = attempt.replay.records
     for failed in caught:
-        if next and failed.operation.kind in ("step", "race"):
+        # Code that has yet to reach recorded work may not match, and a rollback must not have to follow its path.
+        is_binding = not attempt.replay.recorded_path_of(scope).skipped_effects()
+        if next and is_binding and failed.operation.kind in ("step", "race"):
             records.put(failed.key, {"state": {**state_of(records.get(failed.key)), "next": next}})
         if failed.has_permanent_text:
             attempt.replay.written.mark_outdated()

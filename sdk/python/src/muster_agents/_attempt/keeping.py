@@ -56,10 +56,10 @@ class Keeping:
             # The answer or child's result is fetched again when the task is next parked and woken.
             attempt.outcomes.refresh_soon()
         # Only a new claim makes readers discard the partial output of a failed operation.
-        if attempt.replay.partly_streamed or self._has_wait_for_new_attempt():
+        discards_output = bool(attempt.replay.partly_streamed) or self._has_wait_for_new_attempt()
+        if discards_output:
             attempt.replay.discard_partial_output(is_dropped_by_readers=True)
-        else:
-            attempt.replay.outbox.resumes_output = True
+        attempt.replay.outbox.begin_claim(keeps_unfinished=not discards_output)
         self._thaw()
 
     async def wait_in_slot(self) -> None:
@@ -79,6 +79,7 @@ class Keeping:
         attempt.number = claim["attempt"]
         attempt.claim = {"task_id": attempt.task["id"], "attempt": attempt.number}
         attempt.seen = {}
+        attempt.has_earlier_output = claim["last_seq"] > 0
         attempt.has_budget = claim.get("check_budget", False)
         attempt.replay.attempt = attempt.number
         attempt.replay.now = server_clock(claim["task"], attempt.transport.clock_lead_ms)

@@ -15,6 +15,7 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from typing import Any, TypeVar, cast
 
+from .._attempt import going_on
 from .._attempt.attempt import Attempt
 from .._old_records.checkpoint import is_ended_call
 from .._replay.frames import Action, Assignment, Frame
@@ -77,9 +78,11 @@ def has_function(scope: Scope) -> bool:
 
 
 def _must_be_reached(record: Record) -> bool:
-    # The `cleanup` flag marks a step that ran after a failure. A later try may succeed and never reach it.
     # `left_behind` marks a record that an earlier replay has already skipped.
-    if record["kind"] == "message" or record.get("left_behind") or record.get("cleanup"):
+    if record["kind"] == "message" or record.get("left_behind"):
+        return False
+    # Such a step may have run after a failure. A later try may succeed and never reach it.
+    if record.get("cleanup") or state_of(record).get("reverses_nothing"):
         return False
     # This record only stores the id of a background child, and belongs to no operation.
     if record["key"].startswith(STARTED_PREFIX):
@@ -93,8 +96,6 @@ class CheckAttempt(Attempt):
     def __init__(self, api: ReadOnlyApi, claim: Assignment, added: Mapping[str, Any]) -> None:
         """`added` maps the name of each step that the new code has added to a mock result."""
         super().__init__(_NoTransport(api, Negotiator(api)), claim)
-        # The records as the server stores them, by key.
-        self.stored_records: dict[str, Record] = {}
         self.has_returned = False
         self.error: BaseException | None = None
         self._mock_results = added
@@ -131,7 +132,6 @@ class CheckAttempt(Attempt):
 
     async def start(self, handler: Callable[[], Awaitable[Any]]) -> None:
         await self.load()
-        self.stored_records = {record["key"]: record for record in self.replay.records.all()}
         self.spawn(self.send_chunks())
         self._handler_task = asyncio.create_task(self._handle(handler))
 
@@ -204,5 +204,5 @@ class CheckAttempt(Attempt):
             await self.run_in(self.replay.root, handler)
             self.has_returned = True
         except (Exception, asyncio.CancelledError) as error:
-            self.error = error
+            self.error = going_on.divergence_behind(self.replay.root, error) or error
         self.changed.notify()

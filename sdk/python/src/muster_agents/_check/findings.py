@@ -23,7 +23,7 @@ from .._shared.errors import (
     Unavailable,
     describe_error,
 )
-from .._shared.stops import is_mismatch
+from .._shared.stops import is_mismatch, step_not_replayed
 from .attempt import CheckAttempt, has_function
 
 # The conclusion about one task. "unchecked" means that the check was incomplete. "unserved" means that the
@@ -134,13 +134,20 @@ def _judge_error(
 
 def _error_at_end(attempt: CheckAttempt) -> Exception | None:
     """Returns the error with which a worker would stop the task when it completes or parks the task."""
-    root = attempt.replay.root
+    replay = attempt.replay
+    if not attempt.has_returned and any(map(has_function, attempt.stopped_scopes)):
+        return None
     try:
         if attempt.has_returned:
-            going_on.prepare_return(attempt, root)
-            going_on.check_end(attempt, root)
-        elif not any(map(has_function, attempt.stopped_scopes)):
-            attempt.replay.check_waits()
-    except ReplayDiverged as error:
+            going_on.prepare_return(attempt, replay.root)
+            going_on.check_end(attempt, replay.root)
+        else:
+            replay.check_waits()
+    except (ReplayDiverged, StrictStop) as error:
         return error
+
+    # A worker stops the task for a skipped step only after the wait, at the next new operation or at the end.
+    skipped = replay.recorded_path_of(replay.root).skipped_effects()
+    if skipped and attempt.has_stopped and not attempt.fatal_error:
+        return step_not_replayed([record["name"] for record in skipped])
     return attempt.fatal_error

@@ -170,7 +170,7 @@ async def _run_child(
             # Restore the `task` part that describes the child. The child's copied output refers to this part,
             # so the call's record must include it.
             child_task = await attempt.api.request("GET", path_of("tasks", child_id))
-            scope.permanent_parts.append(_task_part(child_task | {"status": "pending"}, is_streamed))
+            await attempt.resume_waiting(scope, record, _task_part(child_task | {"status": "pending"}, True))
     else:
         child = await _create_child(attempt, scope, _child_request(task, scope.key, record))
         if scope.operation.variant:

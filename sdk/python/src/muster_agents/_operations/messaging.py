@@ -49,9 +49,11 @@ def _wait_at_limit_ms(error: MusterError) -> int | None:
 
 
 def remaining_ms(attempt: Attempt, timeout_ms: int) -> int:
-    """Returns what is left of a timeout that began with the caller's step, which may have waited at a limit."""
-    scope = attempt.scope()
-    waited_ms = attempt.replay.now() - scope.started_ms if scope.tries > 1 else 0
+    """Returns what is left of a timeout after the caller's step has waited at a limit.
+
+    This reads no clock, because a request that is repeated after a crash must be the same.
+    """
+    waited_ms = attempt.scope().state.get("waited_ms", 0)
     return max(timeout_ms - waited_ms, min(timeout_ms, _TIMEOUT_MS_MIN))
 
 
@@ -66,6 +68,8 @@ async def request_once(
                 return await work()
             except MusterError as error:
                 if wait_ms := _wait_at_limit_ms(error):
+                    state = attempt.scope().state
+                    state["waited_ms"] = state.get("waited_ms", 0) + wait_ms
                     raise RetryLater(wait_ms / 1000, str(error)) from error
                 raise
         raise asyncio.CancelledError

@@ -99,7 +99,7 @@ async def acquire(attempt: Attempt, amounts: Mapping[str, Amount | None]) -> Non
     attempt.raise_if_ended()
     _warn_of_missing_amounts(attempt, amounts)
     scope = _current_scope(attempt)
-    parkable_scope = _if_parkable(scope)
+    parkable_scope = _if_parkable(attempt, scope)
     if report := _report_unless_replayed(attempt, scope, amounts, is_acquiring=True):
         await _wait_for_capacity(attempt, parkable_scope, report)
 
@@ -123,7 +123,7 @@ async def check_budget(attempt: Attempt, scope: Scope) -> None:
 
 
 async def wait_for_budget(attempt: Attempt, scope: Scope) -> None:
-    await _wait_for_capacity(attempt, _if_parkable(scope), {"id": str(uuid.uuid4())})
+    await _wait_for_capacity(attempt, _if_parkable(attempt, scope), {"id": str(uuid.uuid4())})
 
 
 async def has_budget_capacity(attempt: Attempt) -> bool:
@@ -161,14 +161,20 @@ def _new_report(attempt: Attempt, raw_amounts: Mapping[str, Amount | None]) -> U
     return {"id": str(uuid.uuid4()), "amounts": _amounts_as_text(raw_amounts), "step": step}
 
 
-def _if_parkable(scope: Scope | None) -> Scope | None:
-    """Returns None if parking would repeat usage that the handler has reported since its last operation.
+def _would_repeat_usage(scope: Scope) -> bool:
+    """Returns whether a replay of the scope would repeat paid work, or acquire again and so never get further."""
+    reports = _reports_of(scope)
+    if scope.parent:
+        return reports.last_order is not None
+    return reports.has_acquired or reports.last_order == scope.last_order
 
-    A step needs no such check, because the worker keeps a task that waits inside a step.
-    """
-    if not scope or scope.parent:
-        return scope
-    return None if _reports_of(scope).last_order == scope.last_order else scope
+
+def _if_parkable(attempt: Attempt, scope: Scope | None) -> Scope | None:
+    """Parking repeats nothing if the worker keeps the task, as it does inside a step of the application."""
+    if not scope:
+        return None
+    is_kept = not attempt.replay.unrepeatable_steps.isdisjoint(scope.path)
+    return scope if is_kept or not any(map(_would_repeat_usage, scope.path)) else None
 
 
 def _report_unless_replayed(
@@ -210,7 +216,7 @@ async def _wait_for_capacity(attempt: Attempt, parkable_scope: Scope | None, rep
 
 async def pause_for_budget(attempt: Attempt, ms: int) -> None:
     """Waits before the caller repeats a request that a budget has rejected."""
-    await _pause(attempt, _if_parkable(_current_scope(attempt)), ms)
+    await _pause(attempt, _if_parkable(attempt, _current_scope(attempt)), ms)
 
 
 async def _pause(attempt: Attempt, parkable_scope: Scope | None, ms: int) -> None:

@@ -88,9 +88,8 @@ async def _ask_and_record(
 
     if record.get("status") == "waiting":
         id = record["question"]
-        # A record has `marks` once its output is permanently in the stream.
-        parts = scope.permanent_parts if "marks" in record else scope.buffered_parts
-        parts += [call] if call else []
+        if call:
+            await attempt.resume_waiting(scope, record, call)
     else:
         id = _unused_id(attempt, name[:_QUESTION_ID_CHARS])
         await attempt.begin(scope, {"question": id}, call)

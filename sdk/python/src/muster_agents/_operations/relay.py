@@ -61,8 +61,11 @@ class Relay:
         try:
             await self._follow()
             yield
-            self._start()
-            await attempt.until(scope, lambda: self._stream.has_ended)
+            while not self._stream.has_ended or self._stream.restart_seq:
+                self._start()
+                await attempt.until(scope, lambda: self._stream.has_ended)
+                if self._stream.restart_seq:
+                    self._take_back()
             await self._write()
         except asyncio.CancelledError:
             if scope.unfinished_parts and not attempt.has_ended and attempt.replay.may_commit(scope):
@@ -74,12 +77,18 @@ class Relay:
             raise
         finally:
             attempt.relaying.discard(scope)
-            for task in self._tasks:
-                task.cancel()
+            self._stop()
 
     def _has_work(self) -> bool:
         stream = self._stream
-        return bool(stream.restart_seq) or (stream.has_parts and self._attempt.replay.may_send(self._scope))
+        has_output = stream.has_parts and self._attempt.replay.may_send(self._scope)
+        return bool(stream.restart_seq) or has_output or self._is_deadlocked()
+
+    def _is_deadlocked(self) -> bool:
+        """Returns whether another branch waits for this call's commit, while the child waits for this task's slot."""
+        attempt = self._attempt
+        is_child_blocked = not self._is_child_active and attempt.children.are_blocked
+        return is_child_blocked and bool(self._scope.unfinished_parts) and attempt.has_blocked_commits
 
     def _keeps_slot(self) -> bool:
         """Returns whether the task must stay on the worker to copy the child's output.
@@ -113,13 +122,10 @@ class Relay:
         attempt = self._attempt
         scope = self._scope
         stream = self._stream
-        if stream.restart_seq:
-            self._record_progress()
-            # The child discarded parts that were already copied. End the attempt at once, before another
-            # branch's commit makes those parts permanent.
-            attempt.park_for(1)
-
         attempt.raise_if_ended(scope)
+        if stream.restart_seq:
+            return self._take_back()
+
         while stream.has_parts:
             seq, part = stream.take()
             if part["type"] == "step":
@@ -130,6 +136,31 @@ class Relay:
             else:
                 attempt.replay.write(scope, part)
         attempt.send_outbox()
+        if self._is_deadlocked() and not stream.has_ended:
+            await attempt.commit(scope, lambda: [self._record_permanent()])
+
+    def _take_back(self) -> None:
+        """Removes the copy of the parts that the child has discarded.
+
+        That takes a new attempt, which must begin before another branch's commit makes the copy permanent. If a new
+        attempt would repeat a step, the call starts over instead, and the whole stream restarts after that step.
+        """
+        attempt = self._attempt
+        scope = self._scope
+        must_stay = bool(attempt.replay.unrepeatable_steps)
+        if must_stay or self._stream.has_discarded_permanent:
+            attempt.replay.written.mark_outdated()
+        if not must_stay:
+            self._record_progress()
+            attempt.park_for(1)
+            attempt.raise_if_ended(scope)
+
+        self._stop()
+        self._stream = ChildStream(self._child_id, {"restart": self._stream.restart_seq})
+        # The first part only introduces the child.
+        scope.permanent_parts = scope.permanent_parts[:1]
+        scope.unfinished_parts = []
+        scope.buffered_parts = []
 
     def _record_progress(self) -> str:
         changes: RecordChanges = {"status": "waiting", "state": self._stream.state}
@@ -144,6 +175,11 @@ class Relay:
             self._last_event_at = time.monotonic()
             self._next_check_at = time.monotonic() + _FIRST_CHECK_SECONDS
             self._tasks = [asyncio.create_task(self._read()), asyncio.create_task(self._watch_child())]
+
+    def _stop(self) -> None:
+        for task in self._tasks:
+            task.cancel()
+        self._tasks = []
 
     async def _read(self) -> None:
         attempt = self._attempt
@@ -197,9 +233,4 @@ class Relay:
                 # agent that created the child, and this worker may belong to a different agent.
                 if has_ended(child):
                     self._attempt.outcomes.child_ended(child)
-            if self._scope.unfinished_parts and self._attempt.children.are_blocked:
-                # Force this task to leave the worker, to avoid a deadlock. The child cannot run until this
-                # task leaves. But this task may never leave by itself, because another branch may be waiting
-                # for the child's partly copied output to be committed.
-                self._attempt.park_for(_PAUSE_MS)
             self._attempt.wake(self._scope)

@@ -97,7 +97,7 @@ class Step:
     """Declares that the step's function may run again from its first line.
 
     While a step waits, for example in `task.call`, its task normally stays in the worker's memory. With this option,
-    the worker drops the task instead, and the replay runs the step again.
+    the worker drops the task instead, and the replay runs the step again. A step with a `timeout` always stays.
     """
     reverses_nothing: bool | None = field(default=None, metadata={OMITTED_IF_NONE: True})
     """Declares that the step reverses no earlier step. A notification is an example.
@@ -273,7 +273,9 @@ class StepRun:
 
     async def _run_function(self, scope: Scope) -> Any:
         unrepeatable_steps = self.attempt.replay.unrepeatable_steps
-        if self.is_from_application and not self.step.repeatable:
+        # A replay would start the timeout again, so that it could never end a wait.
+        may_be_dropped = self.step.repeatable and self.step.timeout is None
+        if self.is_from_application and not may_be_dropped:
             unrepeatable_steps.add(scope)
         try:
             value = await self._try_once(scope)

@@ -3,6 +3,7 @@
 An *undo* is a cleanup task that the server submits if the step's task fails or is cancelled.
 """
 
+import json
 from dataclasses import dataclass
 from typing import Any
 
@@ -32,6 +33,11 @@ class Undoing:
     """The step's result, or None if the step did not finish."""
 
 
+def _without_date_tag(item: dict[str, Any]) -> Any:
+    """Gives a TypeScript `Date` its JSON form. The other tagged values have none."""
+    return item["value"] if item.get("$muster") == "Date" else item
+
+
 def undoing_of(attempt: Attempt) -> Undoing | None:
     if not (undoing := attempt.task.get("outcome", {}).get("undoing")):
         return None
@@ -39,6 +45,8 @@ def undoing_of(attempt: Attempt) -> Undoing | None:
     state: Any = undoing.get("state") or {}
     if not foreign_record_error(state):
         result = decode_result(Record(name=undoing["step"], result=result, state=state))
+    elif state.get("tagged"):
+        result = json.loads(json.dumps(result), object_hook=_without_date_tag)
     return Undoing(undoing["step"], undoing["key"], undoing["finished"], result)
 
 

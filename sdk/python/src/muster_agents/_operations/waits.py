@@ -128,6 +128,14 @@ async def sleep(attempt: Attempt, duration: Duration) -> None:
         attempt.replay.finish(scope, {"status": "completed"})
 
 
+def _is_behind_earlier_attempt(attempt: Attempt, scope: Scope) -> bool:
+    """A restart of the stream removes the marks, so the records of this task's earlier attempts count too."""
+    ahead = attempt.replay.recorded_path_of(scope).skipped_effects()
+    return scope.is_replaying or any(
+        record["attempt"] and record["status"] == "completed" for record in ahead
+    )
+
+
 async def messages(attempt: Attempt, wait: bool) -> AsyncGenerator[str, None]:
     replay = attempt.replay
     scope = attempt.scope()
@@ -143,7 +151,7 @@ async def messages(attempt: Attempt, wait: bool) -> AsyncGenerator[str, None]:
                 if race_operation:
                     race_operation.restore(recorded)
             # An earlier attempt passed this point and found no message, so the replay must find none either.
-            elif scope.is_replaying and not wait:
+            elif not wait and _is_behind_earlier_attempt(attempt, scope):
                 return
             while not replay.records.get(key):
                 seen_notifications = attempt.outcomes.message_notifications

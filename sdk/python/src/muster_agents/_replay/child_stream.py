@@ -47,6 +47,8 @@ class ChildStream:
         # When the child restarts, it may discard parts that `take` has already returned. If that has
         # happened, this field holds the sequence number of the restart. Otherwise it is 0.
         self.restart_seq = 0
+        # Whether the parent has already made some of those parts permanent.
+        self.has_discarded_permanent = False
         self.has_ended = False
         self._child_id = child
         self._has_joined = False
@@ -155,11 +157,11 @@ class ChildStream:
             self._buffer.append((self.read_seq, parent_part))
 
     def _discard_after(self, keep_seq: int) -> None:
-        if keep_seq < self.relayed_seq <= self.read_seq:
-            raise self._error("has discarded output that this task already committed", "restarted")
+        # The parent has never copied what a restart before `relayed_seq` discards.
+        self.has_discarded_permanent |= keep_seq < self.relayed_seq <= self.read_seq
         while self._buffer and self._buffer[-1][0] > keep_seq:
             self._buffer.pop()
-        if self.taken_seq > keep_seq:
+        if self.taken_seq > keep_seq or self.has_discarded_permanent:
             self.restart_seq = self.read_seq + 1
 
     def _error(self, problem: str, code: str) -> MusterError:

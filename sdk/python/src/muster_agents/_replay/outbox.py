@@ -81,6 +81,7 @@ class Outbox:
         self._last_commit: _Commit | None = None
         self._size = 0
         self._in_flight: Part | _Commit | None = None
+        # How many chunks have been sent under the current claim.
         self.sent_chunks = 0
         # Whether the next chunk is the first under a new claim, and continues the unfinished output.
         self.resumes_output = False
@@ -147,6 +148,12 @@ class Outbox:
         self.add_commit(True, records)
         cast(_Commit, self._last_commit).restarts_stream = True
         self._last_commit = None
+
+    def begin_claim(self, keeps_unfinished: bool) -> None:
+        """Call this when the handler continues under a new claim."""
+        # If the last claim has sent nothing, readers have yet to drop what that claim had to discard.
+        self.resumes_output = keeps_unfinished and (self.sent_chunks > 0 or self.resumes_output)
+        self.sent_chunks = 0
 
     def take(self) -> tuple[Action, FrameFields]:
         """Removes the next item from the queue, and returns the action and the fields of the request that sends it."""

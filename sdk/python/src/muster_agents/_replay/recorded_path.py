@@ -16,7 +16,7 @@ from dataclasses import dataclass
 from itertools import pairwise
 
 from .._shared.errors import ReplayDiverged
-from .records import STARTED_PREFIX, Record, Records, is_finished, is_open, state_of
+from .records import FORMAT, STARTED_PREFIX, Record, Records, is_finished, is_open, state_of
 
 NEXT_WRITE = "write"
 NEXT_RETURN = "return"
@@ -128,7 +128,8 @@ class RecordedPath:
         for record in records:
             if (prefix := self._child_prefix(record["key"])) and _has_child(record):
                 self._unmatched_children[prefix].add(record["key"])
-                self._children_in_order[prefix].append(record)
+                if stored.oldest_format < FORMAT:
+                    self._children_in_order[prefix].append(record)
 
     # What the try does
 

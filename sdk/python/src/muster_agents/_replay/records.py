@@ -71,6 +71,8 @@ class RecordState(TypedDict, total=False):
     rejected: RejectedRequest  # The server created no child for this call.
     captured: dict[str, str]  # A digest of each variable that the step's function captured.
     final: int  # The number of parts at the start of a failed step's `output` that are permanent.
+    has_invalid_text: bool  # The failed operation has left permanent text in the stream.
+    waited_ms: int  # How long a vote or a negotiation has waited at a limit before it could open.
     output_omitted: bool  # The step's output was too large for its record.
     idempotency_key: str
     reverses_nothing: bool  # The step may run between a failure and its next try.

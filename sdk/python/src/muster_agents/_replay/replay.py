@@ -316,6 +316,8 @@ class Replay:
         """Resets a failed step for its next try. Returns whether the stream contains output of the failed try."""
         has_unfinished = bool(scope.unfinished_parts) or self.has_partial_output(scope)
         self._has_failed |= has_unfinished
+        if has_unfinished:
+            self.partly_streamed.append(scope)
         self._stop_writing(scope)
         scope.matchers_by_name.clear()
         scope.recorded_path = None
@@ -386,6 +388,8 @@ class Replay:
         kept: list[Part] = [part for part in scope.permanent_parts if part["type"] != "text"]
         scope.has_permanent_text |= len(kept) < len(scope.permanent_parts)
         scope.permanent_parts = kept
+        if scope.has_permanent_text:
+            scope.state["has_invalid_text"] = True
 
     def restore_output(self, scope: Scope, record: Record) -> bool:
         """Restores a scope's output from its finished record. Returns whether that output still has to be committed."""
@@ -669,9 +673,12 @@ class Replay:
 
     def _restart_stream(self) -> None:
         """Makes readers discard all output. The replay then sends the output again, as a retry does."""
+        marked_scopes = set(self.records.marks)
         self._unsent_records += self.written.forget_stream()
         self.root.is_replaying = False
         self.save()
+        # A checkpoint's marks would otherwise apply again in the next attempt.
+        self.failures.record_marks(marked_scopes)
         self.outbox.add_restart(self.written.mark_current())
 
     def _count_on_path(self, scope: Scope) -> None:
@@ -727,6 +734,8 @@ class Replay:
             scope.state["idempotency_key"] = state["idempotency_key"]
             scope.was_interrupted = status == "running"
 
+        if "waited_ms" in state:
+            scope.state["waited_ms"] = state["waited_ms"]
         if "failures" in state and is_open(record):
             scope.state["failures"] = state["failures"]
         if "node_marks" in state:

@@ -19,7 +19,15 @@ from .scope import Scope
 from .text_digest import TextDigest
 
 # The fields of a record's `state` that say how much of its output is in the stream.
-_STREAM_FIELDS = ("final", "relayed", "relayed_text", "restart")
+_STREAM_FIELDS = ("final", "relayed", "relayed_text", "restart", "has_invalid_text")
+
+
+def _other_output(question: str) -> ReplayDiverged:
+    return ReplayDiverged(
+        f"the output before the question {question!r} differs from what the person saw. If the output can vary, as "
+        "a model's response does, produce it in a step of its own",
+        question,
+    )
 
 
 class WrittenOutput:
@@ -27,6 +35,17 @@ class WrittenOutput:
         self._records = records
         self._own_id = task_ids[0]
         self._work_id = task_ids[-1]
+        # Whether this replay has dropped output that readers do not have.
+        self.has_unseen_output = False
+
+        # An attempt may have died between storing a failure and going on. A retry (attempt 0) has a new stream.
+        for record in list(records.all()):
+            if (
+                record["status"] == "caught"
+                and record.get("attempt")
+                and state_of(record).get("has_invalid_text")
+            ):
+                self.mark_outdated()
 
     @property
     def is_outdated(self) -> bool:
@@ -57,7 +76,7 @@ class WrittenOutput:
             if scope.key == mark:
                 parent.is_replaying = False
                 if expected not in (None, written):
-                    self.mark_outdated()
+                    self._note_unseen_output()
             # Changed code may have put a new operation in the mark's place.
             elif expected == written and scope.operation.kind and not records.get(scope.key):
                 parent.is_replaying = False
@@ -70,20 +89,26 @@ class WrittenOutput:
         expected = self._records.written_before.get(self._records.marks.get(scope.key, ROOT_KEY))
         has_changed = scope.has_dropped_output if expected is None else expected != scope.written_digest
         if has_changed:
-            self.mark_outdated()
+            self._note_unseen_output()
 
-    def check_question(self, scope: Scope, record: Record) -> None:
-        """Notes what was written before a question, and fails if the question's record has something else."""
-        written = digest([outer.written_digest for outer in scope.path[:-1]])
-        was_asked = record.get("status") in ("waiting", "completed", "caught")
-        if was_asked and state_of(record).get("written", written) != written:
-            raise ReplayDiverged(
-                f"the output before the question {record['name']!r} differs from what the person saw. If the "
-                "output can vary, as a model's response does, produce it in a step",
-                record["name"],
-            )
-        if not was_asked:
-            scope.state["written"] = written
+    def check_question(self, scope: Scope, record: Record, unrepeatable_steps: set[Scope]) -> bool:
+        """Notes what was written before a question. Returns True if the stream must restart before it is asked.
+
+        Fails if the question was asked after other output, or if the restart would repeat a step around the question.
+        """
+        enclosing = scope.path[:-1]
+        written = digest([outer.written_digest for outer in enclosing])
+        if record.get("status") in ("waiting", "completed", "caught"):
+            if state_of(record).get("written", written) != written:
+                raise _other_output(record["name"])
+            return False
+
+        for outer in enclosing:
+            self.settle_mark(outer)
+        if self.has_unseen_output and not unrepeatable_steps.isdisjoint(enclosing):
+            raise _other_output(scope.operation.label)
+        scope.state["written"] = written
+        return self.has_unseen_output
 
     def mark_outdated(self) -> None:
         if not self.is_outdated:
@@ -104,6 +129,10 @@ class WrittenOutput:
         """Returns the record to store together with the stream's restart."""
         self._put_handler_state(None)
         return self._records.take_pending()
+
+    def _note_unseen_output(self) -> None:
+        self.has_unseen_output = True
+        self.mark_outdated()
 
     def _put_handler_state(self, state: RecordState | None) -> None:
         self._records.put(ROOT_KEY, {"kind": "handler", "name": "", "status": "running", "state": state})

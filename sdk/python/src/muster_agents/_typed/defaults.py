@@ -6,7 +6,7 @@ from contextlib import suppress
 from typing import Any
 
 from .inputs import find_input
-from .misspelt_fields import has_optional_fields
+from .misspelt_fields import optional_field_names
 from .task_type import TaskType, decode_input
 
 # The path of a field, and the value that it got.
@@ -17,13 +17,17 @@ _MASKED_SECRET = "*" * 10
 
 
 def filled_defaults(task_type: TaskType, task_input: Any, decoded: Any) -> list[Default]:
-    """Returns the fields that the decoded input has, and that the client has not sent."""
+    """Returns the optional fields that the client has not sent, with the values that they have got.
+
+    Any other field has been added by the application's code, and may hold a secret.
+    """
     codec = task_type._input
-    if not has_optional_fields(codec.schema):
+    if not (optional_names := optional_field_names(codec.schema)):
         return []
     # The application's validators and serializers run here. Their errors must not fail a task whose input is valid.
     with suppress(Exception):
-        return list(_added_fields(_sent_value(task_type, task_input), codec.write(decoded), []))
+        added = _added_fields(_sent_value(task_type, task_input), codec.write(decoded), [])
+        return [(path, value) for path, value in added if path[-1] in optional_names]
     return []
 
 

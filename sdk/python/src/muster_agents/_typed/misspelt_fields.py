@@ -16,17 +16,16 @@ _CANDIDATES_MAX = 10
 _MARKER = "muster-field-marker"
 
 
-def has_optional_fields(schema: Any) -> bool:
-    """Returns whether a JSON Schema has an optional field at any depth."""
+def optional_field_names(schema: Any) -> set[str]:
+    """Returns the names of a JSON Schema's optional fields, at any depth."""
     if isinstance(schema, list):
-        return any(has_optional_fields(item) for item in schema)
+        return set().union(*map(optional_field_names, schema))
     if not isinstance(schema, dict):
-        return False
+        return set()
 
     properties = schema.get("properties")
-    if isinstance(properties, dict) and any(name not in schema.get("required", ()) for name in properties):
-        return True
-    return any(has_optional_fields(item) for item in schema.values())
+    names = set(properties) if isinstance(properties, dict) else set()
+    return names.difference(schema.get("required", ())) | optional_field_names(list(schema.values()))
 
 
 def misspelt_fields(codec: Codec, sent: Any) -> dict[str, str]:

@@ -16,7 +16,7 @@ from .._shared.errors import TypeMismatch
 from .._shared.values import Object
 from .codecs import check_classes, codec_of
 from .inputs import data_parts, find_input
-from .misspelt_fields import has_optional_fields, misspelt_fields
+from .misspelt_fields import misspelt_fields, optional_field_names
 from .shapes import ShapeMismatch
 from .undeclared_fields import without_undeclared_fields
 
@@ -143,7 +143,7 @@ def check_input_is_whole(task_type: TaskType, task_input: Any) -> None:
         raise _own_input_error(ShapeMismatch((), "the message must have only one `data` part"))
 
     codec = task_type._input
-    if not has_optional_fields(codec.schema):
+    if not optional_field_names(codec.schema):
         return
 
     misspelt = {}

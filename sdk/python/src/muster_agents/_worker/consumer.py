@@ -62,6 +62,12 @@ class WorkerContext:
     unwinding: UnwindingHandlers
     # Several processes can have the same name, so the console tells them apart by this id.
     process_id: str = field(default_factory=lambda: str(uuid.uuid4()))
+    # The newest attempt at each task. The server gives a kept task back to any consumer of the process.
+    attempt_by_task_id: dict[str, Attempt] = field(default_factory=dict)
+
+
+def _consumer_of(attempt: Attempt) -> "Consumer":
+    return cast(Consumer, attempt.transport)
 
 
 class Consumer:
@@ -76,8 +82,7 @@ class Consumer:
         # The attempts whose tasks are parked, and stay in memory. They have no claim and no slot.
         self._kept: dict[Attempt, asyncio.Task[None]] = {}
         self.clock_lead_ms = 0
-        # The newest attempt at each task.
-        self._attempt_by_task_id: dict[str, Attempt] = {}
+        self._attempt_by_task_id = worker.attempt_by_task_id
         self.registration = registration
         self._worker = worker
         self._slots = slots
@@ -163,7 +168,7 @@ class Consumer:
                 return attempt.end("shutdown", is_lost=True)
             self._kept[attempt] = self.attempts.pop(attempt)
             await attempt.changed.until(lambda: attempt.has_ended or not attempt.keeping.needs_claim)
-        await self._admit(attempt)
+        await _consumer_of(attempt)._admit(attempt)
 
     async def send(self, action: Action, payload: Frame) -> None:
         encoded = encode(payload)
@@ -240,8 +245,10 @@ class Consumer:
         task_id = claim["task"]["id"]
         attempt = self._attempt_by_task_id.get(task_id)
         if attempt and attempt.keeping.needs_claim and claim.get("is_kept") and not attempt.has_ended:
-            if attempt in self._kept:
-                self.attempts[attempt] = self._kept.pop(attempt)
+            keeper = _consumer_of(attempt)
+            keeper._admitted.discard(attempt)
+            self.attempts[attempt] = keeper._kept.pop(attempt, None) or keeper.attempts.pop(attempt)
+            attempt.transport = self
             return attempt.keeping.take_claim(claim)
 
         self._revoke(task_id, claim["attempt"] - 1, "lost")
@@ -252,8 +259,9 @@ class Consumer:
     def _revoke(self, task_id: str, number: int, reason: StopReason) -> None:
         if (attempt := self._attempt_by_task_id.get(task_id)) and attempt.number <= number:
             attempt.end(reason, is_lost=True)
-            (self.attempts.get(attempt) or self._kept[attempt]).cancel()
-            self._forget(attempt)
+            consumer = _consumer_of(attempt)
+            (consumer.attempts.get(attempt) or consumer._kept[attempt]).cancel()
+            consumer._forget(attempt)
 
     def _forget(self, attempt: Attempt) -> None:
         if self.attempts.pop(attempt, None) or self._kept.pop(attempt, None):
@@ -271,7 +279,7 @@ class Consumer:
                 "task %s: cannot tell the server that the attempt has ended: %s", attempt.task["id"], error
             )
         finally:
-            self._forget(attempt)
+            _consumer_of(attempt)._forget(attempt)
 
     async def _admit(self, attempt: Attempt) -> None:
         """Waits for a free slot.

@@ -82,7 +82,7 @@ async def supervise(
         await _end_attempt(attempt, running, waits, timer.error)
     except Exception as error:
         _log_failure(attempt, error)
-        attempt.end("lost")
+        attempt.fail_with(error)
         await attempt.flush()
         await attempt.send("fail", error=describe_error(error), retry=False, diverged=is_mismatch(error))
     finally:
@@ -375,7 +375,8 @@ async def _complete(attempt: Attempt, output: Any) -> None:
     if attempt.has_earlier_output and not attempt.replay.outbox.sent_chunks:
         # Readers discard an earlier attempt's unfinished output only when a new chunk arrives. This attempt
         # has sent no chunk, so send an empty one.
-        await attempt.send("stream_chunk", part={"type": "step"}, idempotency_key="end")
+        resume = attempt.replay.outbox.resumes_output
+        await attempt.send("stream_chunk", part={"type": "step"}, resume=resume, idempotency_key="end")
     output = checked_json("the handler's result", output)
     await send_states(attempt)
     await attempt.send("complete", output=output)

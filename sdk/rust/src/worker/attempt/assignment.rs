@@ -10,7 +10,7 @@ use serde_json::Value;
 
 use crate::error::Result;
 use crate::json::{
-    into_record, object_or_default, objects_or_default, or_default, take_field, text,
+    into_record, items, object_or_default, objects_or_default, or_default, take_field, text,
 };
 
 /// The payload of a `task.assigned` event.
@@ -204,6 +204,34 @@ pub struct UndoneStep {
     pub result: Option<Value>,
 }
 
+/// Gives Python's tuples and dicts with number keys, and TypeScript's dates, their JSON form. The
+/// other tagged values have none.
+fn remove_tags(value: &mut Value) {
+    match value {
+        Value::Array(items) => items.iter_mut().for_each(remove_tags),
+        Value::Object(fields) => fields.values_mut().for_each(remove_tags),
+        _ => return,
+    }
+
+    let plain = match text(&value["$muster"]) {
+        "tuple" | "Date" => Some(value["value"].take()),
+        "dict" => items(&value["value"]).iter().map(field_of_pair).collect(),
+        _ => None,
+    };
+    if let Some(plain) = plain {
+        *value = plain;
+    }
+}
+
+fn field_of_pair(pair: &Value) -> Option<(String, Value)> {
+    let name = match &pair[0] {
+        Value::Array(_) | Value::Object(_) => return None,
+        Value::String(name) => name.clone(),
+        scalar => scalar.to_string(),
+    };
+    Some((name, pair[1].clone()))
+}
+
 impl From<Value> for UndoneStep {
     fn from(mut undoing: Value) -> Self {
         let is_finished = undoing["finished"] == true;
@@ -213,6 +241,9 @@ impl From<Value> for UndoneStep {
             && let Ok(parsed) = text(&result).parse()
         {
             result = parsed;
+        }
+        if undoing["state"]["tagged"] == true {
+            remove_tags(&mut result);
         }
 
         Self {

@@ -98,14 +98,13 @@ impl Messages {
         let reader = MessageRead::new(self, false);
         // While the replay repeats code that an earlier attempt ran, return only recorded messages,
         // so that the handler takes the same path.
-        let is_replaying = self
+        let is_behind = self
             .attempt
             .state
             .lock()
             .replay
-            .scope(&self.scope)
-            .is_replaying;
-        self.take(&reader.key, !is_replaying).await
+            .is_behind_earlier_attempt(&self.scope);
+        self.take(&reader.key, !is_behind).await
     }
 
     async fn take(&mut self, key: &str, may_be_new: bool) -> Result<Option<String>> {

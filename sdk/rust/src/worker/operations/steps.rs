@@ -405,7 +405,7 @@ impl Step {
         let stop = {
             let state = attempt.state.lock();
             let enclosing = state.replay.unrepeatable_step_around(key);
-            enclosing.map(|enclosing| stops::step_restarted(&self.name, enclosing))
+            enclosing.map(|enclosing| stops::step_not_retryable(&self.name, enclosing))
         };
         if let Some(stop) = stop {
             return attempt.fail_with(stop);

@@ -91,15 +91,26 @@ pub(crate) async fn check_budget(attempt: &Attempt, key: &str) -> Result {
 
 /// Returns the key if the task may be parked in this scope, and `None` otherwise.
 ///
-/// A replay would repeat what the handler itself has paid for since its last operation. It would also
-/// acquire again what the handler has acquired, and so might never get further. A step needs no such
-/// check, because the worker keeps a task that waits inside a step.
+/// A replay would repeat paid work, or acquire again and so never get further. Parking repeats nothing
+/// if the worker keeps the task, as it does inside a step of the application.
 fn key_if_parkable<'a>(attempt: &Attempt, key: &'a str) -> Option<&'a str> {
     let replay = &attempt.state.lock().replay;
-    let handler = replay.scope(ROOT);
-    let has_paid = key == ROOT && handler.reports.last_order == Some(handler.last_order);
-    let acquires_again = key == ROOT && handler.reports.has_acquired;
-    (!has_paid && !acquires_again).then_some(key)
+    let would_repeat_usage = |outer: &String| {
+        let Scope {
+            reports,
+            last_order,
+            ..
+        } = replay.scope(outer);
+        if outer == ROOT {
+            reports.has_acquired || reports.last_order == Some(*last_order)
+        } else {
+            reports.last_order.is_some()
+        }
+    };
+
+    let path = &replay.scope(key).path;
+    let is_kept = path.iter().any(|outer| replay.scope(outer).is_unrepeatable);
+    (is_kept || !path.iter().any(would_repeat_usage)).then_some(key)
 }
 
 /// Builds a usage report. Returns `None` if the task that this task retries has reported the usage.

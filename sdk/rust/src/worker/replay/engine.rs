@@ -131,6 +131,17 @@ impl Replay {
             partial_outputs: Vec::new(),
             has_unseen_output: false,
         };
+
+        // An attempt may have died between storing a failure and going on. A retry (attempt 0) has a
+        // new stream.
+        let has_invalid_text = replay.records.all().iter().any(|record| {
+            record.status == RecordStatus::Caught
+                && record.attempt > 0
+                && record.state.has_invalid_text
+        });
+        if has_invalid_text {
+            replay.mark_stream_outdated();
+        }
         if replay.is_stream_outdated() {
             replay.restart_stream();
         }
@@ -409,6 +420,7 @@ impl Replay {
             .idempotency_key
             .clone_from(&record.state.idempotency_key);
         scope.was_interrupted = status == RecordStatus::Running && scope.idempotency_key.is_some();
+        scope.waited_ms = record.state.waited_ms;
         scope.former_ids.extend_from_slice(&record.state.former_ids);
         if continues {
             scope

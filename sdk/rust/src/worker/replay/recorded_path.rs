@@ -88,12 +88,20 @@ impl RecordedPath {
                 record.attempt == 0 && records.first_gap.is_some_and(|gap| record.number > gap);
             let follows_error = record.cleanup || record.state.is_optional;
             let is_current = record.began >= horizon && !follows_gap && !follows_error;
-            path.add(record, is_current);
+            let runs_again = matches!(record.status, RecordStatus::Failed | RecordStatus::Pending);
+            // Changed code may replace a failed step, unless that would repeat the work inside it.
+            let has_work = runs_again && records.has_completed_work(&record.key);
+            let stands = record.status.is_finished() || record.status.is_open() || has_work;
+            path.add(
+                record,
+                is_current && stands,
+                records.oldest_format.is_some(),
+            );
 
             let order = record.order.unwrap_or(u32::MAX);
             path.has_overlapped |= record.began < previous_order;
             previous_order = order;
-            if matches!(record.status, RecordStatus::Failed | RecordStatus::Pending) {
+            if runs_again {
                 horizon = u32::MAX;
             } else if record.tries > 1 {
                 horizon = horizon.max(order);
@@ -103,9 +111,9 @@ impl RecordedPath {
         path
     }
 
-    fn add(&mut self, record: &Record, is_current: bool) {
+    fn add(&mut self, record: &Record, is_expected: bool, has_old_format: bool) {
         self.names.insert((record.kind, record.name.clone()));
-        if is_current && (record.status.is_finished() || record.status.is_open()) {
+        if is_expected {
             self.expected.insert(record.number);
             if matches!(record.kind, RecordKind::Step | RecordKind::Call)
                 && record.status != RecordStatus::Caught
@@ -120,7 +128,9 @@ impl RecordedPath {
         {
             let children = self.children.entry(prefix.to_owned()).or_default();
             children.unmatched.insert(record.number);
-            children.not_passed.push_back(record.number);
+            if has_old_format {
+                children.not_passed.push_back(record.number);
+            }
         }
     }
 
@@ -206,6 +216,10 @@ impl RecordedPath {
 
     pub fn has_name(&self, kind: RecordKind, name: &str) -> bool {
         self.names.contains(&(kind, name.to_owned()))
+    }
+
+    pub fn has_skipped(&self, record: &Record) -> bool {
+        self.unreached_effects.contains_key(&record.number)
     }
 
     pub fn skipped_effects(&self) -> Vec<String> {

@@ -116,6 +116,12 @@ pub struct RecordState {
     /// the stream.
     #[serde(rename = "final", skip_serializing_if = "is_default")]
     pub final_parts: usize,
+    /// Whether the failed operation has left final text in the stream.
+    #[serde(skip_serializing_if = "is_default")]
+    pub has_invalid_text: bool,
+    /// How long a vote or a negotiation has waited at a limit before it could open.
+    #[serde(skip_serializing_if = "is_default")]
+    pub waited_ms: u64,
     #[serde(skip_serializing_if = "is_default")]
     pub output_omitted: bool,
     #[serde(skip_serializing_if = "is_default")]
@@ -292,12 +298,17 @@ impl Record {
 
     pub fn has_output_in_stream(&self) -> bool {
         let state = &self.state;
-        self.marks.is_some() || state.final_parts > 0 || state.relayed > 0 || state.restart > 0
+        self.marks.is_some()
+            || state.has_invalid_text
+            || state.final_parts > 0
+            || state.relayed > 0
+            || state.restart > 0
     }
 
     /// Removes whatever says that the record's output is in the stream.
     pub fn forget_stream(&mut self) {
         self.marks = None;
+        self.state.has_invalid_text = false;
         self.state.final_parts = 0;
         self.state.relayed = 0;
         self.state.relayed_text = None;
@@ -418,6 +429,15 @@ impl Records {
 
     pub fn old_format(&self, key: &str) -> Option<OldFormat> {
         self.old_formats.get(key).copied()
+    }
+
+    /// Returns whether a step or a call has completed inside the operation with this key.
+    pub fn has_completed_work(&self, key: &str) -> bool {
+        self.inside(key).any(|inner| {
+            let is_work = matches!(inner.kind, RecordKind::Step | RecordKind::Call);
+            (is_work && inner.status == RecordStatus::Completed)
+                || self.has_completed_work(&inner.key)
+        })
     }
 
     pub fn set_old_format(&mut self, key: &str, format: OldFormat) {

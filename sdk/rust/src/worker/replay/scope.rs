@@ -201,6 +201,7 @@ pub struct Scope {
     /// The number of failed tries. This field and the fields below keep their values from one try
     /// to the next, and are stored in the record's `state`.
     pub failures: u32,
+    pub waited_ms: u64,
     pub former_ids: Vec<String>,
     pub written_before_question: Option<String>,
     pub idempotency_key: Option<String>,

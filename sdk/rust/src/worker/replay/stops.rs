@@ -66,13 +66,13 @@ pub fn step_still_running(name: &str) -> Error {
 }
 
 /// The step `name` needs a replay, which would repeat the step `enclosing`.
-pub fn step_restarted(name: &str, enclosing: &str) -> Error {
+pub fn step_not_retryable(name: &str, enclosing: &str) -> Error {
     let message = format!(
         "The step '{name}' asked to run again later, but task.step() can call its function only once, and \
          a replay would repeat the step '{enclosing}'. Run '{name}' with task.step_with(), or make \
          '{enclosing}' `repeatable`."
     );
-    stop("step_restarted", name, message)
+    stop("step_not_retryable", name, message)
 }
 
 pub fn race_uncertain(branch: &str) -> Error {

@@ -31,8 +31,6 @@ use crate::client::transport::channel::Channel;
 use crate::error::{Error, Result};
 use crate::signals::Signals;
 
-/// The server's limit on the slots of one connection.
-const SLOTS_MAX: usize = 100;
 const RELEASE_WITHIN: Duration = Duration::from_secs(3);
 
 impl Worker {
@@ -160,8 +158,7 @@ impl Worker {
             handler,
         } in &entries
         {
-            for first in (0..options.slots).step_by(SLOTS_MAX) {
-                let slots = SLOTS_MAX.min(options.slots - first);
+            for slots in Slots::divide(options.slots) {
                 consumers.push(Arc::new(Consumer {
                     channel: Arc::new(Channel::new(self.api.clone(), &agent.id, name)),
                     agent: agent.clone(),
@@ -169,7 +166,7 @@ impl Worker {
                     capability: name.clone(),
                     handler: handler.clone(),
                     options: options.clone(),
-                    slots: Slots::new(slots),
+                    slots,
                     clock_lead_ms: AtomicU64::default(),
                     connection_id: Mutex::default(),
                 }));

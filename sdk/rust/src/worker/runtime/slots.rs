@@ -14,29 +14,57 @@ use tokio::sync::{Semaphore, SemaphorePermit, watch};
 use crate::worker::attempt::handle::Attempt;
 use crate::worker::attempt::state::Keeping;
 
+/// The server's limit on the slots of one connection.
+const SLOTS_MAX: usize = 100;
 /// The server's limit on the parked tasks that one connection keeps.
 const KEPT_MAX: usize = 5_000;
+
+/// The attempts of one consumer.
+#[derive(Default)]
+struct Attempts {
+    claimed: watch::Sender<Vec<Arc<Attempt>>>,
+    /// The kept attempts, by task id.
+    kept: Mutex<HashMap<String, Arc<Attempt>>>,
+}
+
+/// What the consumers of one handler share, because the server gives a kept task back to any of them.
+struct Pool {
+    consumers: Vec<Attempts>,
+    /// Limits the number of running handlers. The server may assign a new task while the previous
+    /// task's handler is still exiting. The new handler then waits here until the previous handler
+    /// releases its permit.
+    free: Semaphore,
+}
 
 pub struct Slots {
     pub count: usize,
     /// The attempts that have a claim.
     pub attempts: watch::Sender<Vec<Arc<Attempt>>>,
-    /// Limits the number of running handlers. The server may assign a new task while the previous
-    /// task's handler is still exiting. The new handler then waits here until the previous handler
-    /// releases its permit.
-    free: Semaphore,
-    /// The kept attempts, by task id.
-    kept: Mutex<HashMap<String, Arc<Attempt>>>,
+    pool: Arc<Pool>,
+    /// This consumer's position in the pool.
+    index: usize,
 }
 
 impl Slots {
-    pub fn new(count: usize) -> Self {
-        Self {
-            count,
-            attempts: watch::Sender::default(),
-            free: Semaphore::new(count),
-            kept: Mutex::default(),
-        }
+    /// Divides a handler's slots among as many consumers as they need.
+    pub fn divide(total: usize) -> Vec<Self> {
+        let consumer_count = total.div_ceil(SLOTS_MAX);
+        let pool = Arc::new(Pool {
+            consumers: (0..consumer_count).map(|_| Attempts::default()).collect(),
+            free: Semaphore::new(total),
+        });
+
+        let slots_at = |index: usize| Self {
+            count: SLOTS_MAX.min(total - index * SLOTS_MAX),
+            attempts: pool.consumers[index].claimed.clone(),
+            pool: pool.clone(),
+            index,
+        };
+        (0..consumer_count).map(slots_at).collect()
+    }
+
+    fn kept(&self) -> &Mutex<HashMap<String, Arc<Attempt>>> {
+        &self.pool.consumers[self.index].kept
     }
 
     pub fn are_full(&self) -> bool {
@@ -44,19 +72,27 @@ impl Slots {
     }
 
     pub fn can_keep(&self) -> bool {
-        self.kept.lock().len() + self.attempts.borrow().len() <= KEPT_MAX
+        self.kept().lock().len() + self.attempts.borrow().len() <= KEPT_MAX
     }
 
     pub fn kept_task_ids(&self) -> Vec<String> {
-        self.kept.lock().keys().cloned().collect()
+        self.kept().lock().keys().cloned().collect()
     }
 
-    /// Returns the attempts at a task, whether they have a claim or are kept.
+    /// Returns the handler's attempts at a task, whether they have a claim or are kept.
     pub fn attempts_at(&self, task_id: &str) -> Vec<Arc<Attempt>> {
-        let attempts = self.attempts.borrow();
-        let claimed = attempts.iter().filter(|attempt| attempt.id() == task_id);
-        let kept = self.kept.lock().get(task_id).cloned();
-        claimed.cloned().chain(kept).collect()
+        let mut found = Vec::new();
+        for Attempts { claimed, kept } in &self.pool.consumers {
+            let claimed = claimed.borrow();
+            found.extend(
+                claimed
+                    .iter()
+                    .filter(|attempt| attempt.id() == task_id)
+                    .cloned(),
+            );
+            found.extend(kept.lock().get(task_id).cloned());
+        }
+        found
     }
 
     pub fn add(&self, attempt: &Arc<Attempt>) {
@@ -65,14 +101,16 @@ impl Slots {
             .send_modify(|attempts| attempts.push(attempt.clone()));
     }
 
+    /// Removes an attempt from whichever of the handler's consumers has it.
     pub fn remove(&self, attempt: &Arc<Attempt>) {
         let is_same = |other: &Arc<Attempt>| Arc::ptr_eq(other, attempt);
-        self.attempts
-            .send_modify(|attempts| attempts.retain(|other| !is_same(other)));
+        for Attempts { claimed, kept } in &self.pool.consumers {
+            claimed.send_modify(|attempts| attempts.retain(|other| !is_same(other)));
 
-        let mut kept = self.kept.lock();
-        if kept.get(attempt.id()).is_some_and(is_same) {
-            kept.remove(attempt.id());
+            let mut kept = kept.lock();
+            if kept.get(attempt.id()).is_some_and(is_same) {
+                kept.remove(attempt.id());
+            }
         }
     }
 
@@ -86,11 +124,11 @@ impl Slots {
         attempt.change(|state| state.keeping = Keeping::Kept);
         self.remove(attempt);
         let task_id = attempt.id().to_owned();
-        self.kept.lock().insert(task_id, attempt.clone());
+        self.kept().lock().insert(task_id, attempt.clone());
     }
 
     pub async fn acquire(&self) -> Option<SemaphorePermit<'_>> {
-        self.free.acquire().await.ok()
+        self.pool.free.acquire().await.ok()
     }
 
     /// Gives a handler's permit back whenever its task is kept, and gets one for each new claim.
@@ -122,7 +160,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_kept_attempt_gives_its_slot_back_and_needs_one_to_continue() {
-        let slots = Slots::new(1);
+        let slots = Slots::divide(1).remove(0);
         let attempt = Arc::new(new_attempt());
         let keeping = || attempt.state.lock().keeping;
         slots.add(&attempt);

@@ -216,6 +216,10 @@ impl Supervisor<'_> {
         attempt.ended.cancel();
         let outcome = attempt.state.lock().fault.take().map_or(outcome, Err);
         let end = async { self.conclude(outcome?).await }.await;
+        // Code that does not match must change nothing for the code that a rollback brings back.
+        if end.as_ref().is_err_and(is_mismatch) {
+            attempt.state.lock().replay.records.take_pending();
+        }
         attempt.flush().await;
         end.map(ClaimEnd::Ended)
     }

@@ -15,17 +15,11 @@ fn is_temporary_limit(error: &Error) -> bool {
     error.code() == Some("limit_reached") && error.known_details().retry_after_ms > 0
 }
 
-/// Returns what is left of a timeout that began with the caller's step, which may have waited at a
-/// limit.
+/// Returns what is left of a timeout after the caller's step has waited at a limit. This reads no
+/// clock, because a request that is repeated after a crash must be the same.
 pub fn remaining_ms(task: &Task, timeout_ms: u64) -> Result<u64> {
     let key = task.0.scope()?;
-    let replay = &task.0.state.lock().replay;
-    let scope = replay.scope(&key);
-    if scope.tries == 1 {
-        return Ok(timeout_ms);
-    }
-
-    let waited_ms = replay.now().saturating_sub(scope.started_ms);
+    let waited_ms = task.0.state.lock().replay.scope(&key).waited_ms;
     Ok(timeout_ms
         .saturating_sub(waited_ms)
         .max(timeout_ms.min(TIMEOUT_MS_MIN)))
@@ -33,9 +27,12 @@ pub fn remaining_ms(task: &Task, timeout_ms: u64) -> Result<u64> {
 
 /// Makes the step wait if a limit frees itself, as the limit on open votes does. Makes any other
 /// rejection fatal.
-fn step_error(error: Error) -> Error {
+fn step_error(task: &Task, error: Error) -> Error {
     if is_temporary_limit(&error) {
         let wait_ms = error.known_details().retry_after_ms;
+        if let Ok(key) = task.0.scope() {
+            task.0.state.lock().replay.scope_mut(&key).waited_ms += wait_ms;
+        }
         return error.into_retry_later(wait_ms);
     }
     error.fatal_if_rejected()
@@ -53,7 +50,7 @@ where
     F: Future<Output = Result<T>> + Send + 'a,
 {
     let next_try: NextRequest<'a, T> =
-        Box::new(move || Some(request().map_err(step_error).boxed()));
+        Box::new(move || Some(request().map_err(|error| step_error(task, error)).boxed()));
     run_request(task, step, next_try)
 }
 

@@ -231,6 +231,11 @@ export class Attempt {
     return this.#claimedRequests === 0 && this.replay.outbox.isFlushed && !this.replay.records.hasPending;
   }
 
+  /** Whether an operation waits for another branch to commit its output. */
+  get hasBlockedCommits(): boolean {
+    return this.#blockedFromCommit.size > 0;
+  }
+
   /** Whether a step has to check the budget with the server before it starts. */
   get checksBudget(): boolean {
     // `lastOrder` counts the operations that have ended, so 0 means that the handler has only just started.
@@ -371,8 +376,11 @@ export class Attempt {
       const isNew = !record && operation.kind !== undefined && operation.kind !== "branch";
       const checking = isNew ? checkNewOperation(this, scope) : undefined;
       if (checking) await checking;
-      if (operation.kind === "question" || operation.kind === "approval") replay.written.checkQuestion(scope, record);
+      const isQuestion = operation.kind === "question" || operation.kind === "approval";
+      const needsReplay = isQuestion && replay.written.checkQuestion(scope, record, replay.unrepeatableSteps);
       if (replay.mayRestart && !isFinished(record) && !this.isCheck) await this.#waitForParking(scope);
+      // The worker keeps the task for a step of another branch, and drops it once that step has ended.
+      if (needsReplay) await this.wait(scope, {}, () => false);
       scope.isHeld = false;
 
       replayRejection(this, scope, record);
@@ -638,6 +646,8 @@ export class Attempt {
   /** Resolves once the server has stored all output, records and log lines, or has rejected a request. */
   async flush(): Promise<void> {
     const { replay } = this;
+    // Code that does not match must change nothing for the code that a rollback brings back.
+    if (isMismatch(this.fatalError)) replay.records.takePending();
     while (replay.records.hasPending || !replay.logs.isEmpty) replay.save();
     this.sendOutbox();
     await this.changed.until(() => this.#isLost || this.#wasRequestRejected || replay.outbox.isFlushed);

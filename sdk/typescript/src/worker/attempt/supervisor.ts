@@ -80,7 +80,7 @@ export async function supervise(attempt: Attempt, handler: () => Promise<unknown
     else if ("output" in outcome) await complete(attempt, outcome.output);
     else await release(attempt, outcome.release);
   } catch (error) {
-    attempt.interrupt("lost");
+    attempt.failWith(error as Error);
     await attempt.transport.reportFailure(attempt, error);
     await attempt.flush();
     await attempt.send("fail", { error: errorToJson(error), retry: false, diverged: isMismatch(error) || undefined });

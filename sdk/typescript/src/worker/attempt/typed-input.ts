@@ -30,7 +30,7 @@ export async function typedInput(attempt: Attempt, type: TaskType, schema: Field
   const [misspelt] = misspeltFields(schema, sentValue, input);
   if (misspelt) throw typeMismatch("input", misspelt[0], `the field is unknown. Did you mean "${misspelt[1]}"?`);
 
-  records.inputDefaults = filledDefaults(sentValue, input);
+  records.inputDefaults = filledDefaults(schema, sentValue, input);
   return input;
 }
 

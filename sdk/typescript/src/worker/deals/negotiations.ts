@@ -172,7 +172,9 @@ export async function negotiate(
   // A retried task may inherit a negotiation that was withdrawn or has expired. The loop then opens a new negotiation.
   for (;;) {
     const { id, opener } = await requestStep(attempt, { name: `negotiate with ${seller}`, about }, async () => ({
-      id: await openNegotiation(attempt, seller, { amount: offer, terms, timeoutMs }).catch(retryLaterAtLimit),
+      id: await openNegotiation(attempt, seller, { amount: offer, terms, timeoutMs }).catch((error: unknown) =>
+        retryLaterAtLimit(attempt, error),
+      ),
       opener: attempt.task.id,
     }));
 

@@ -76,7 +76,7 @@ export async function vote(
 
   for (;;) {
     const id = await requestStep(attempt, { name: `vote in ${team}`, about: [question, options] }, () =>
-      open().catch(retryLaterAtLimit),
+      open().catch((error: unknown) => retryLaterAtLimit(attempt, error)),
     );
     // Wait for the event in which the server announces the result of the vote.
     const result = await receiveDeal(attempt, id, timeoutMs + DAY_MS);

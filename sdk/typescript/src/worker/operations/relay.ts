@@ -94,20 +94,34 @@ export class Relay {
   // has caught up with the child's stream. `stepSeq` is the sequence number of the child's latest `step` part.
   get #hasWork(): boolean {
     const { restartSeq, isCurrent, hasParts, stepSeq } = this.#stream;
-    return restartSeq !== undefined || (isCurrent && this.#maySend && (hasParts || stepSeq > this.#stepSeq));
+    const hasOutput = isCurrent && this.#maySend && (hasParts || stepSeq > this.#stepSeq);
+    return restartSeq !== undefined || hasOutput || this.#isDeadlocked;
+  }
+
+  /** Whether another branch waits for this call's commit, while the child waits for this task's slot. */
+  get #isDeadlocked(): boolean {
+    const { children, hasBlockedCommits } = this.#attempt;
+    return !this.#isChildActive && children.areBlocked && this.#scope.unfinished.length > 0 && hasBlockedCommits;
   }
 
   async #forward(): Promise<void> {
     const { restartSeq, stepSeq } = this.#stream;
     if (restartSeq !== undefined) return this.#retract(restartSeq);
-    if (stepSeq <= this.#stepSeq) return this.#write();
+    if (stepSeq <= this.#stepSeq) {
+      this.#write();
+      if (this.#isDeadlocked) await this.#makeFinal(this.#stream.takenSeq);
+      return;
+    }
 
     this.#stepSeq = stepSeq;
     this.#write(stepSeq);
-    if (this.#scope.unfinished.length === 0) return;
+    if (this.#scope.unfinished.length > 0) await this.#makeFinal(stepSeq);
+  }
 
-    this.#stream.finalSeq = stepSeq;
-    this.#scope.state.relayed = stepSeq;
+  /** Makes the copy final, up to the child's chunk with this sequence number. */
+  async #makeFinal(seq: number): Promise<void> {
+    this.#stream.finalSeq = seq;
+    this.#scope.state.relayed = seq;
     this.#scope.state.relayed_text = this.#stream.takenText;
     await this.#attempt.commitWaiting(this.#scope, {});
   }
@@ -128,7 +142,7 @@ export class Relay {
    * (releases it from the worker). It must do so at once. If another branch committed first, the copied output would
    * become permanent.
    *
-   * Parking would repeat an enclosing step. Such a call goes on instead, and the whole stream restarts after the step.
+   * If parking would repeat a step, the call goes on instead, and the whole stream restarts after that step.
    */
   #retract(restartSeq: number): void {
     const attempt = this.#attempt;
@@ -137,9 +151,9 @@ export class Relay {
     attempt.throwIfEnded(scope);
     scope.state.restart = restartSeq;
 
-    const isInStep = scope.path.some((outer) => replay.unrepeatableSteps.has(outer));
-    if (isInStep || this.#stream.hasRetractedFinal) replay.written.markOutdated();
-    if (isInStep) return this.#forgetRetracted();
+    const mustStay = replay.unrepeatableSteps.size > 0;
+    if (mustStay || this.#stream.hasRetractedFinal) replay.written.markOutdated();
+    if (mustStay) return this.#forgetRetracted();
 
     replay.record(scope, { status: "waiting" });
     attempt.parkFor(1);
@@ -213,12 +227,7 @@ export class Relay {
     const isRunning = status !== "pending" && waiting_for.length === 0;
     const isSilent = now - this.#lastChunkAt >= (attempt.transport.needsSlot ? SILENCE_MS_IF_FULL : SILENCE_MS_MAX);
     this.#setChildActive((isRunning && !isSilent) || !this.#stream.isCurrent);
-
-    // A deadlock is possible here: this call waits for the child, and the child waits for the worker slot that this
-    // task occupies. Normally the task would be parked, which frees the slot. But that does not happen while another
-    // branch waits for this call to commit its output, because that branch counts as working. So park the task here.
-    const isStuck = attempt.children.areBlocked && this.#scope.unfinished.length > 0 && !attempt.replay.isWaiting;
-    if (isStuck && !attempt.hasEnded) attempt.parkFor(SILENCE_MS);
+    attempt.wake(this.#scope);
   }
 
   #setChildActive(isActive: boolean): void {

@@ -4,7 +4,7 @@
 import { MusterError, Unavailable } from "../../client/errors.js";
 import { pathOf } from "../../client/http/api.js";
 import { splitTarget, type TaskType } from "../../client/typed/task-type.js";
-import type { Json, TaskView } from "../../client/values.js";
+import { isFields, type Json, type TaskView } from "../../client/values.js";
 import type { Attempt } from "../attempt/attempt.js";
 import { Fatal } from "../errors.js";
 import { decodeResult, type EncodedResult } from "../replay/encoding.js";
@@ -26,14 +26,26 @@ export interface Undoing<Result = Json> {
   result: Result | undefined;
 }
 
+/** Gives Python's tuples, and its dicts with number keys, their JSON form. The other tagged values have none. */
+function foreignResult({ result, state }: EncodedResult): unknown {
+  if (!state?.tagged) return result;
+  return JSON.parse(JSON.stringify(result), (_, item: unknown) => {
+    if (!isFields(item) || !Array.isArray(item.value)) return item;
+    if (item.$muster === "tuple") return item.value;
+    if (item.$muster !== "dict") return item;
+
+    const entries = item.value as [string, unknown][];
+    return entries.some(([key]) => typeof key === "object" && key !== null) ? item : Object.fromEntries(entries);
+  });
+}
+
 /** @internal */
 export function undoingOf({ outcome }: TaskView): Undoing | null {
   if (!outcome?.undoing) return null;
   const { step, key, finished } = outcome.undoing;
   const encoded = outcome.undoing as EncodedResult;
-  // A foreign library has its own type tags, so its result is passed on as plain JSON.
   const { state = {} } = encoded;
-  const result = isForeign(state) ? encoded.result : decodeResult({ result: encoded.result, state });
+  const result = isForeign(state) ? foreignResult(encoded) : decodeResult({ result: encoded.result, state });
   return { step, key, finished, result: finished ? result : undefined };
 }
 

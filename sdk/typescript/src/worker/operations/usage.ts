@@ -90,14 +90,11 @@ function reportsOf(scope: Scope): UsageReports {
   return scope.reports;
 }
 
-/**
- * Whether parking the task now would make a replay repeat paid work. Work counts as paid once its usage has been
- * reported. A step is repeated from its start, so inside a step the result is true after any report. Outside steps, the
- * result is true only if usage was reported after the handler's last operation ended.
- */
+/** Whether a replay of the scope would repeat paid work, or acquire again and so never get further. */
 function wouldRepeatUsage(scope: Scope): boolean {
-  const { lastOrder } = reportsOf(scope);
-  return lastOrder !== undefined && (scope.parent !== undefined || lastOrder === scope.lastOrder);
+  const { lastOrder, hasAcquired } = reportsOf(scope);
+  if (scope.parent) return lastOrder !== undefined;
+  return hasAcquired || lastOrder === scope.lastOrder;
 }
 
 /** Parking repeats nothing if the worker keeps the task, as it does inside a step of the application. */

@@ -42,9 +42,10 @@ export class ChildStream {
   hasRetractedFinal = false;
   readonly #childId: string;
   #parts: { seq: number; part: Part }[] = [];
+  /** The sequence number of the last part that `take` has returned. */
+  takenSeq = 0;
   #hasJoined = false;
   #readSeq = 0;
-  #takenSeq = 0;
   readonly #takenText = new TextDigest();
   #storedSeq: number;
 
@@ -93,7 +94,7 @@ export class ChildStream {
   take(lastSeq = Infinity): Part[] {
     const count = this.#parts.findIndex(({ seq }) => seq > lastSeq);
     const taken = this.#parts.splice(0, count === -1 ? Infinity : count);
-    this.#takenSeq = taken.at(-1)?.seq ?? this.#takenSeq;
+    this.takenSeq = taken.at(-1)?.seq ?? this.takenSeq;
     const parts = taken.map(({ part }) => part);
     this.#takenText.add(textOf(parts));
     return parts;
@@ -115,7 +116,7 @@ export class ChildStream {
     // Check that the history can replace the stream. If the server has not kept the child's parts, the history contains
     // only the task's output, in a part whose sequence number is 0.
     const hasOutput = status === "completed" && (text || parts.some(({ seq }) => seq));
-    if (!hasOutput || this.#takenSeq > 0 || digest(text.slice(0, finalCharsLeft)) !== relayed_text[1]) {
+    if (!hasOutput || this.takenSeq > 0 || digest(text.slice(0, finalCharsLeft)) !== relayed_text[1]) {
       throw this.#incompleteError("has expired");
     }
 
@@ -151,8 +152,8 @@ export class ChildStream {
     this.#parts = this.#parts.filter(({ seq }) => seq <= keepSeq);
     // The parent has never copied what a restart before `finalSeq` retracts.
     this.hasRetractedFinal ||= keepSeq < this.finalSeq && this.finalSeq <= this.#readSeq;
-    if (this.#takenSeq > keepSeq || this.hasRetractedFinal) this.restartSeq = this.#readSeq + 1;
-    this.#takenSeq = Math.min(this.#takenSeq, keepSeq);
+    if (this.takenSeq > keepSeq || this.hasRetractedFinal) this.restartSeq = this.#readSeq + 1;
+    this.takenSeq = Math.min(this.takenSeq, keepSeq);
   }
 
   #addChunk(seq: number, chunkPart: Part, text: string): void {

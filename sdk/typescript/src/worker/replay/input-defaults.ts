@@ -5,7 +5,7 @@
 // input. Only data that a step could return is stored.
 
 import { isDeepStrictEqual } from "node:util";
-import type { Fields } from "../../client/values.js";
+import { type Fields, isFields } from "../../client/values.js";
 import { decodeResult, type EncodedResult, encodeResult } from "./encoding.js";
 import type { InputDefault } from "./records.js";
 
@@ -25,8 +25,19 @@ function storable(value: unknown): EncodedResult | undefined {
   }
 }
 
-/** Returns the fields that the parsed input has, and that the client has not sent. */
-export function filledDefaults(sentInput: unknown, parsedInput: unknown): InputDefault[] {
+/** Yields the names of a JSON Schema's fields, at any depth. */
+function* fieldNames(schema: unknown): Generator<string> {
+  if (typeof schema !== "object" || schema === null) return;
+  if (isFields(schema) && isFields(schema.properties)) yield* Object.keys(schema.properties);
+  for (const inner of Object.values(schema)) yield* fieldNames(inner);
+}
+
+/**
+ * Returns the fields of the JSON Schema that the client has not sent, with the values that they have got. Any other
+ * field has been added by a transform, and may hold a secret.
+ */
+export function filledDefaults(schema: Fields, sentInput: unknown, parsedInput: unknown): InputDefault[] {
+  const declaredNames = new Set(fieldNames(schema));
   const defaults: InputDefault[] = [];
   let charsLeft = CHARS_MAX;
 
@@ -37,7 +48,8 @@ export function filledDefaults(sentInput: unknown, parsedInput: unknown): InputD
       return;
     }
 
-    const encoded = sent === undefined || sent === null ? storable(parsed) : undefined;
+    const isDefault = (sent === undefined || sent === null) && declaredNames.has(path.at(-1) ?? "");
+    const encoded = isDefault ? storable(parsed) : undefined;
     const chars = encoded ? JSON.stringify([path, encoded]).length : Infinity;
     if (!encoded || chars > charsLeft) return;
     charsLeft -= chars;

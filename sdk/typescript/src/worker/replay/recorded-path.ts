@@ -11,7 +11,7 @@
 import { isFields } from "../../client/values.js";
 import { causesOf, ReplayDiverged } from "../errors.js";
 import { PARTIAL } from "./record-matching.js";
-import { isFinished, isOpen, isWork, STARTED_CHILD_PREFIX, type StepRecord } from "./records.js";
+import { FORMAT, isFinished, isOpen, isWork, type Records, STARTED_CHILD_PREFIX, type StepRecord } from "./records.js";
 import { nameOnPath, type Operation } from "./scope.js";
 
 /** Matches the key of a cleanup, or of a child without an id. The first group is the key up to the input's digest. */
@@ -80,14 +80,12 @@ export class RecordedPath {
   readonly #begunCounts = new Map<string, number>();
   #begunCount = 0;
 
-  /**
-   * `records` are the records directly inside the scope, in the order of their numbers. `firstGap` is the lowest number
-   * that no record of the task has. A retry drops records, and the copies above such a gap may never be reached.
-   */
-  constructor(records: StepRecord[], firstGap = Infinity, hasOldFormat = false) {
-    const siblings = records.filter(
-      ({ key, kind, left_behind }) => !left_behind && kind !== "message" && !key.startsWith(STARTED_CHILD_PREFIX),
-    );
+  constructor(records: Records, scopeKey: string) {
+    const siblings = records
+      .inside(scopeKey)
+      .filter(
+        ({ key, kind, left_behind }) => !left_behind && kind !== "message" && !key.startsWith(STARTED_CHILD_PREFIX),
+      );
     this.hasOverlap = siblings.some(
       ({ began = 0, state }, index) =>
         state?.is_parallel || (index > 0 && began < (siblings[index - 1]?.order ?? Infinity)),
@@ -99,14 +97,19 @@ export class RecordedPath {
       const { key, status, state, cleanup, began = 0, attempt, number, tries = 1, order = Infinity } = record;
       const belongsToOneTry = NESTED_CLEANUP_KEY.test(key);
       const mayFollowError = cleanup || state?.optional;
-      const isCurrent = began >= horizon && !mayFollowError && !(attempt === 0 && number > firstGap);
-      if (isCurrent && !belongsToOneTry && (isFinished(record) || isOpen(record))) this.#expect(record);
+      // A retry drops records, and the copies above such a gap may never be reached.
+      const followsGap = attempt === 0 && number > records.firstGap;
+      const isCurrent = began >= horizon && !mayFollowError && !followsGap;
+      const runsAgain = status === "failed" || status === "pending";
+      // Changed code may replace a failed step, unless that would repeat the work inside it.
+      const hasWork = runsAgain && records.hasCompletedWork(key);
+      if (isCurrent && !belongsToOneTry && (isFinished(record) || isOpen(record) || hasWork)) this.#expect(record);
 
-      if (status === "failed" || status === "pending") horizon = Infinity;
+      if (runsAgain) horizon = Infinity;
       else if (tries > 1) horizon = Math.max(horizon, order);
 
       this.#recordedNames.add(pathNameOf(record));
-      if (namesChild(record) && !belongsToOneTry) this.#addChild(record, hasOldFormat);
+      if (namesChild(record) && !belongsToOneTry) this.#addChild(record, records.lowestFormat < FORMAT);
     }
     for (const children of this.#childrenInOrder.values()) children.reverse();
   }

@@ -78,6 +78,10 @@ export interface RecordState {
   rejected?: { key?: string; record?: number | undefined };
   /** How many leading items of a failed step's `output` are already final in the stream. */
   final?: number;
+  /** True if the failed operation has left final text in the stream. */
+  has_invalid_text?: boolean;
+  /** How long a vote or a negotiation has waited at a limit before it could open. */
+  waited_ms?: number;
   output_omitted?: boolean;
   idempotency_key?: string;
   /** True if the step may run between a failure and its next try. */
@@ -279,6 +283,12 @@ export class Records {
   /** The records directly inside a scope. */
   inside(key: string): StepRecord[] {
     return this.#lookUp(this.#byParent.get(key));
+  }
+
+  /** Whether a step or a call has completed inside the operation with this key. */
+  hasCompletedWork(key: string): boolean {
+    const isDone = (inner: StepRecord): boolean => inner.status === "completed" && isWork(inner);
+    return this.inside(key).some((inner) => isDone(inner) || this.hasCompletedWork(inner.key));
   }
 
   withKeyPrefix(keyPrefix: string): StepRecord[] {

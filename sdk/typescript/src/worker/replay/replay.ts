@@ -31,7 +31,6 @@ import { pathNameOf, RecordedPath } from "./recorded-path.js";
 import { RecordMatcher } from "./record-matching.js";
 import { append, Outbox, type Output } from "./outbox.js";
 import {
-  FORMAT,
   type RecordChanges,
   isFailedChild,
   isFinished,
@@ -171,8 +170,7 @@ export class Replay {
 
   /** Returns the path that earlier attempts or tries have recorded in a scope. */
   pathOf(scope: Scope): RecordedPath {
-    const { records } = this;
-    scope.recordedPath ??= new RecordedPath(records.inside(scope.key), records.firstGap, records.lowestFormat < FORMAT);
+    scope.recordedPath ??= new RecordedPath(this.records, scope.key);
     return scope.recordedPath;
   }
 
@@ -324,9 +322,11 @@ export class Replay {
     // If the attempt dies after a write, the next attempt retracts that output, so the failures need not be stored yet.
     if ((next === "write" || next === "return") && !scope.needsNewAttempt && !hasInvalidText) return;
 
+    // Code that has yet to reach recorded work may not match, and a rollback must not have to follow its path.
+    const isBinding = !this.pathOf(scope).hasSkippedEffects;
     for (const { key } of scope.failures.splice(0)) {
       const { kind, state } = this.records.get(key) ?? {};
-      if (kind === "step" || kind === "race") this.records.put(key, { state: { ...state, next } });
+      if (isBinding && (kind === "step" || kind === "race")) this.records.put(key, { state: { ...state, next } });
     }
     scope.failuresCommit = this.records.hasPending ? this.save() : this.outbox.lastCommitNumber;
   }
@@ -558,6 +558,7 @@ export class Replay {
     scope.isNewFailure = true;
     scope.hasInvalidText ||= scope.final.some(isText);
     scope.final = scope.final.filter((output) => !isText(output));
+    if (scope.hasInvalidText) scope.state.has_invalid_text = true;
   }
 
   /**
@@ -688,8 +689,11 @@ export class Replay {
 
   /** Makes readers discard all output. The replay then sends the output again, as a retry does. */
   #restartStream(): void {
+    const markedScopes = [...this.records.marks.keys()];
     this.#preparedRecords = this.#preparedRecords.concat(this.written.forgetStream());
     this.save();
+    // A checkpoint's marks would otherwise apply again in the next attempt.
+    this.failures.recordMarks(markedScopes);
     this.outbox.addRestart(this.written.markCurrent());
   }
 
@@ -730,6 +734,7 @@ export class Replay {
     if (continuesRecord && state.written) scope.state.written = state.written;
     if (state.idempotency_key) scope.state.idempotency_key = state.idempotency_key;
     scope.wasInterrupted = status === "running" && state.idempotency_key !== undefined;
+    if (state.waited_ms) scope.state.waited_ms = state.waited_ms;
     if (state.failures && isOpen(record)) scope.state.failures = state.failures;
   }
 

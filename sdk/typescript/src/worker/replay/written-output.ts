@@ -20,14 +20,29 @@ function contentOf(output: Output): string {
   return output.type === "data" && output.transient ? "" : JSON.stringify(output);
 }
 
+function otherOutput(question: string): ReplayDiverged {
+  return new ReplayDiverged(
+    `the output before the question '${question}' differs from what the person saw. If the output can vary, as a ` +
+      "model's response does, produce it in a step of its own",
+    question,
+  );
+}
+
 export class WrittenOutput {
   readonly #records: Records;
   readonly #idReplacement: [string, string] | undefined;
+  /** Whether this replay has dropped output that readers do not have. */
+  #hasUnseenOutput = false;
 
   /** In a retry, `idReplacement` has the task's id and its work id. Output that differs only in those is the same. */
   constructor(records: Records, idReplacement: [string, string] | undefined) {
     this.#records = records;
     this.#idReplacement = idReplacement;
+
+    // An attempt may have died between storing a failure and going on. A retry (attempt 0) has a new stream.
+    const hasInvalidText = ({ status, attempt, state }: StepRecord): unknown =>
+      status === "caught" && attempt && state?.has_invalid_text;
+    if (Iterator.from(records.all()).some(hasInvalidText)) this.markOutdated();
   }
 
   get isOutdated(): boolean {
@@ -50,7 +65,7 @@ export class WrittenOutput {
 
     if (scope.key === this.#records.marks.get(parent.key)) {
       parent.isReplaying = false;
-      if (expected !== undefined && expected !== written) this.markOutdated();
+      if (expected !== undefined && expected !== written) this.#noteUnseenOutput();
     } else if (expected === written && scope.operation.kind && !this.#records.get(scope.key)) {
       // Changed code has put a new operation in the mark's place.
       parent.isReplaying = false;
@@ -62,22 +77,26 @@ export class WrittenOutput {
     if (!scope.isReplaying) return;
     const expected = this.#writtenBeforeMark(scope);
     const hasChanged = expected === undefined ? scope.hasDropped : expected !== scope.writtenDigest;
-    if (hasChanged) this.markOutdated();
+    if (hasChanged) this.#noteUnseenOutput();
   }
 
-  /** Notes what was written before a question, and throws if the question's record has something else. */
-  checkQuestion(scope: Scope, record: StepRecord | undefined): void {
-    const written = digest(scope.path.slice(0, -1).map(({ writtenDigest }) => writtenDigest));
-    const wasAsked = record?.status === "waiting" || isFinished(record);
-    if (!wasAsked) {
-      scope.state.written = written;
-    } else if ((record.state?.written ?? written) !== written) {
-      throw new ReplayDiverged(
-        `the output before the question '${record.name}' differs from what the person saw. If the output can vary, ` +
-          "as a model's response does, produce it in a step",
-        record.name,
-      );
+  /**
+   * Notes what was written before a question. Returns true if the stream must restart before the question is asked.
+   * Throws if the question was asked after other output, or if the restart would repeat a step around the question.
+   */
+  checkQuestion(scope: Scope, record: StepRecord | undefined, unrepeatableSteps: Set<Scope>): boolean {
+    const enclosing = scope.path.slice(0, -1);
+    const written = digest(enclosing.map(({ writtenDigest }) => writtenDigest));
+    if (record?.status === "waiting" || isFinished(record)) {
+      if ((record.state?.written ?? written) !== written) throw otherOutput(record.name);
+      return false;
     }
+
+    for (const outer of enclosing) this.settleMark(outer);
+    if (this.#hasUnseenOutput && enclosing.some((outer) => unrepeatableSteps.has(outer)))
+      throw otherOutput(scope.label);
+    scope.state.written = written;
+    return this.#hasUnseenOutput;
   }
 
   markOutdated(): void {
@@ -88,8 +107,12 @@ export class WrittenOutput {
   forgetStream(): StepRecord[] {
     const records = this.#records;
     records.marks.clear();
-    for (const { key, marks, state: { final, relayed, relayed_text, ...state } = {} } of records.all()) {
-      if (marks || final || relayed || relayed_text) records.put(key, { marks: undefined, state });
+    for (const {
+      key,
+      marks,
+      state: { final, relayed, relayed_text, has_invalid_text, ...state } = {},
+    } of records.all()) {
+      if (marks || final || relayed || relayed_text || has_invalid_text) records.put(key, { marks: undefined, state });
     }
     return records.takePending();
   }
@@ -98,6 +121,11 @@ export class WrittenOutput {
   markCurrent(): StepRecord[] {
     this.#putHandlerRecord(false);
     return this.#records.takePending();
+  }
+
+  #noteUnseenOutput(): void {
+    this.#hasUnseenOutput = true;
+    this.markOutdated();
   }
 
   #writtenBeforeMark({ key }: Scope): string | undefined {

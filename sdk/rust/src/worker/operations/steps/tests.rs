@@ -84,7 +84,10 @@ async fn a_function_that_can_run_only_once_does_not_make_its_enclosing_step_run_
     let later = async { Err::<(), _>(Error::retry_later(Duration::ZERO)) };
     let inner = step(&attempt, Step::new("poll"), later);
     run(&attempt, step(&attempt, Step::new("tool"), inner)).await;
-    assert_eq!(fault_of(&attempt), stops::step_restarted("poll", "tool"));
+    assert_eq!(
+        fault_of(&attempt),
+        stops::step_not_retryable("poll", "tool")
+    );
 }
 
 #[tokio::test]

@@ -36,6 +36,20 @@ impl Replay {
             .get_or_insert_with(|| Box::new(RecordedPath::new(records, key)))
     }
 
+    /// Returns whether an earlier attempt at this task got further in the scope. A restart of the
+    /// stream removes the marks, so the records count too.
+    pub fn is_behind_earlier_attempt(&mut self, key: &str) -> bool {
+        self.recorded_path(key);
+        let scope = self.scope(key);
+        let key = scope.path.last().map_or(ROOT, String::as_str);
+        let is_own_progress =
+            |record: &&Record| record.attempt > 0 && record.status == RecordStatus::Completed;
+        let mut progress = self.records.inside(key).filter(is_own_progress);
+        let path = scope.recorded_path.as_ref();
+        scope.is_replaying
+            || path.is_some_and(|path| progress.any(|record| path.has_skipped(record)))
+    }
+
     /// Like [`Self::reach`], for an operation's record directly inside the scope `parent`.
     pub fn reach_in(&mut self, parent: &str, key: &str) -> Option<&Record> {
         self.recorded_path(parent);
@@ -252,7 +266,10 @@ impl Replay {
     fn note_caught_failures(&mut self, key: &str, next: Option<&str>) {
         for failure in take(&mut self.scope_mut(key).caught_failures) {
             let kind = self.records.get(&failure.key).map(|record| record.kind);
-            if next.is_some() && matches!(kind, Some(RecordKind::Step | RecordKind::Race)) {
+            // Code that has yet to reach recorded work may not match, and a rollback must not have to
+            // follow its path.
+            let is_binding = next.is_some() && self.recorded_path(key).skipped_effects().is_empty();
+            if is_binding && matches!(kind, Some(RecordKind::Step | RecordKind::Race)) {
                 self.records.change(&failure.key).state.next = next.map(str::to_owned);
             }
             if failure.has_permanent_text {

@@ -38,6 +38,8 @@ impl Replay {
         let state = RecordState {
             unordered,
             failures: scope.failures,
+            waited_ms: scope.waited_ms,
+            has_invalid_text: scope.has_permanent_text,
             former_ids: scope.former_ids.clone(),
             idempotency_key: scope.idempotency_key.clone(),
             reverses_nothing: identity.reverses_nothing,

@@ -104,6 +104,10 @@ fn act(server: &mut Server, replay: &mut Replay, action: &Value) -> Result {
         }
         "save" => replay.save_all(),
         "fail" => replay.record_failure(key, &failure, false),
+        "next_try" => {
+            replay.prepare_retry(&failure, key);
+            replay.restart(key);
+        }
         "wait" => replay.set_wait(key, Some(Wait::Sleep(1))),
         "leave" => replay.leave(key),
         "prepare_retry" => assert_eq!(json!(replay.prepare_retry(&failure, ROOT).failed), *first),
