@@ -196,6 +196,7 @@ class SilentRepeats(HandlerTest):
             await task.vote(team, "Ship?", ["yes", "no"], timeout=60)
 
         self.task.request = open_vote
+        self.task.view["created_at"] = "2020-01-01T00:00:00Z"
         await self.endings(handler, 2)
         self.assertEqual(periods, [60, 59, 59])
 

@@ -126,7 +126,7 @@ export const ERROR_CASES = {
 
 /** These replace a worker. */
 export const ERROR_PROCESS_CASES = {
-  async "in another process, a caught error takes the same branch or stops the task"(projects) {
+  async "in another process, a caught error takes the same branch or holds the task"(projects) {
     const project = await projects.fresh();
     const worker = await project.worker(ONE_SLOT);
     const tasks = {};
@@ -141,12 +141,15 @@ export const ERROR_PROCESS_CASES = {
 
     for (const [shape, task] of Object.entries(tasks)) {
       await task.notify("go");
-      const outcome = await task.result().catch((error) => error);
-      if (outcome.code === "replay_diverged") {
-        assert.match(outcome.message, /step 'charge' failed with/);
+      const { hold, output } = await until("it is held or has completed", async () => {
+        const view = await task.get();
+        return (view.hold || view.status === "completed") && view;
+      });
+      if (hold) {
+        assert.match(hold.message, /step 'charge'/);
         assert.equal(shape, "opaque", "the other shapes can be restored");
       } else {
-        assert.equal(outcome, "invoiced", shape);
+        assert.equal(output, "invoiced", shape);
       }
       assert.deepEqual(project.notes(task), ["charge", "invoice"], shape);
     }
