@@ -28,10 +28,9 @@ fn stream(outputs: &[Value]) -> Vec<Chunk> {
             Value::Null => claim.attempt += 1,
             Value::String(text) => new.content = text.clone().into(),
             part if *part == restart_step() => {
-                new.part = Some(ChunkPart {
-                    discards_all: true,
-                    ..ChunkPart::plain(Json::from_value(&StreamPart::new(PartKind::Step)))
-                });
+                let mut step = ChunkPart::plain(Json::from_value(&StreamPart::new(PartKind::Step)));
+                step.discards_all = true;
+                new.part = Some(step);
             }
             part => {
                 let part = Json::from_value(
@@ -115,8 +114,11 @@ proptest! {
         let (mut kept, mut shown) = (CommittedText::default(), String::new());
         for chunk in stream(&outputs) {
             let mut body = chunk.body.clone();
-            if ChunkHeader::parse(&body).restart.is_some() {
+            let header = ChunkHeader::parse(&body);
+            if header.restart.is_some() {
                 shown.clear();
+            }
+            if header.keep_seq().is_some() {
                 body = kept.prepend_to(&body);
             }
             kept.add(&chunk);

@@ -9,7 +9,7 @@ use super::job::Job;
 use super::processes::ProcessKey;
 use super::state::JobPhase;
 use crate::base::error_code::ErrorCode;
-use crate::base::ids::{AgentId, TaskId};
+use crate::base::ids::{AgentId, TaskId, UserId};
 use crate::base::json::Json;
 use crate::base::time::{DAY_MS, Timestamp};
 use crate::tasks::fixture::TaskBuilder;
@@ -82,6 +82,7 @@ fn diverge(job: &mut Job, is_from_seller: bool) {
 /// Returns a task with one try, whose only step the process `FIRST` has just recorded.
 fn running() -> Job {
     let builder = TaskBuilder::new(TaskId::from_bytes([3; 16]), AgentId::from_bytes([2; 16]));
+    let builder = builder.owned_by(Some(UserId::from_bytes([4; 16])));
     let mut job = Job::from_stored_task(builder.queued(&TaskRequest::default()).unwrap(), None);
     job.state.policy.tries_max = 1;
     job.state.policy.deadline_at = Some(at(DEADLINE_MS));

@@ -12,7 +12,7 @@ use super::state::{JobPhase, JobState, ServingPeriod};
 use super::suspects::WorkerLoad;
 use crate::base::ids::AgentId;
 use crate::base::json::Json;
-use crate::base::time::Timestamp;
+use crate::base::time::{DAY_MS, Timestamp};
 use crate::queues::matching::barred_until;
 use crate::tasks::record::policy::JobPolicy;
 use crate::tasks::record::questions::{AnswersRequest, Respondent, TaskAnswer, TaskQuestion};
@@ -237,7 +237,8 @@ proptest! {
             all.extend(effects);
         }
         all.extend(work.apply_event(&JobEvent::ReleaseHold, at(now), 0).0);
-        for ms in [60_000, 400_000] {
+        // An expired question waits a week for a replay that might withdraw it.
+        for ms in [60_000, 8 * DAY_MS, 16 * DAY_MS] {
             all.extend(work.apply_event(&JobEvent::Tick, at(now + ms), 0).0);
         }
         prop_assert_eq!(all.iter().filter(|effect| matches!(effect, JobEffect::Ended(..))).count(), 1);

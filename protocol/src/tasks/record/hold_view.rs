@@ -1,4 +1,4 @@
-//! What each reader sees of a task's hold.
+//! A task's hold, and what each reader sees of it.
 
 use serde::Serialize;
 
@@ -60,6 +60,26 @@ impl TaskHold {
 }
 
 impl Task {
+    #[must_use]
+    pub fn current_hold(&self) -> Option<&TaskHold> {
+        let hold = self.queue.as_ref()?.waits.task_hold.as_deref()?;
+        hold.applies_at(self.status).then_some(hold)
+    }
+
+    /// Holds a task that is not stored yet, until somebody releases it.
+    pub fn hold_from_start(&mut self, cause: HoldCause) {
+        let Some(record) = &mut self.queue else {
+            return;
+        };
+
+        record.waits.task_hold = Some(Box::new(TaskHold {
+            since: self.created_at,
+            cause: Some(cause),
+        }));
+        record.waits.is_blocked = true;
+        record.waits.paused_at = Some(self.created_at);
+    }
+
     #[must_use]
     pub fn hold_view(&self, may_read: impl Fn(Side) -> bool) -> Option<HoldView> {
         Some(self.current_hold()?.view(may_read))

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use super::errors::error_reason;
 use super::side::Side;
-use super::{Task, TaskStatus};
+use super::status::TaskStatus;
 use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::json::Json;
 use crate::base::text::truncate_middle;
@@ -78,28 +78,6 @@ impl TaskHold {
 #[must_use]
 pub fn not_held_error() -> Refusal {
     Refusal::with_message(ErrorCode::TaskNotActive, "the task is not held")
-}
-
-impl Task {
-    #[must_use]
-    pub fn current_hold(&self) -> Option<&TaskHold> {
-        let hold = self.queue.as_ref()?.waits.task_hold.as_deref()?;
-        hold.applies_at(self.status).then_some(hold)
-    }
-
-    /// Holds a task that is not stored yet, until somebody releases it.
-    pub fn hold_from_start(&mut self, cause: HoldCause) {
-        let Some(record) = &mut self.queue else {
-            return;
-        };
-
-        record.waits.task_hold = Some(Box::new(TaskHold {
-            since: self.created_at,
-            cause: Some(cause),
-        }));
-        record.waits.is_blocked = true;
-        record.waits.paused_at = Some(self.created_at);
-    }
 }
 
 /// A worker's report that its code does not match a task's step records.
