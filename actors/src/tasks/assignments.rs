@@ -23,6 +23,7 @@ use muster_protocol::tasks::damage;
 use muster_protocol::tasks::lifecycle::job::{Assignment, Job};
 use muster_protocol::tasks::record::Task;
 use muster_protocol::tasks::record::TaskReader;
+use muster_protocol::tasks::record::progress::Checkpoint;
 
 use super::access::{TaskAccess, TaskInspector};
 use super::completion::TaskCompletion;
@@ -119,11 +120,7 @@ impl Assignments {
             return Ok(Json::null());
         };
 
-        let task_with_input = self.queries.with_input(task).await?;
-        if damage::must_end_task(&task_with_input, job.checkpoint.as_ref()) {
-            return Err(self.completion.cancel_corrupt_task(job.id).await);
-        }
-        let task_with_input = self.add_outcome_for_cleanup(task_with_input).await?;
+        let task_with_input = self.load_for_worker(task, job.checkpoint.as_ref()).await?;
         let records = match job.record().and_then(|record| record.replay) {
             Some(_) => Some(Box::pin(self.context.store.step_records(job.id, 0, false)).await?),
             None => None,
@@ -137,6 +134,20 @@ impl Assignments {
             records,
             ..assignment
         }))
+    }
+
+    /// Returns the task with its input. If the stored data is too corrupt for the task to run, this
+    /// ends the task and returns an error.
+    pub(crate) async fn load_for_worker<'a>(
+        &self,
+        task: &'a Task,
+        checkpoint: Option<&Checkpoint>,
+    ) -> Result<Cow<'a, Task>, Refusal> {
+        let task_with_input = self.queries.with_input(task).await?;
+        if damage::must_end_task(&task_with_input, checkpoint) {
+            return Err(self.completion.cancel_corrupt_task(task.id).await);
+        }
+        self.add_outcome_for_cleanup(task_with_input).await
     }
 
     /// A *cleanup* is a task that starts after another task has ended. That other task, called the

@@ -311,6 +311,10 @@ impl ChunkAppender<'_> {
 
         metrics.chunks.inc();
 
+        if let Some(claim) = chunk.claim {
+            self.discard_abandoned_output(claim);
+        }
+
         // A model writes a file's reference as many tokens. Only here do the tokens come once and in
         // order, whichever nodes the worker has sent them to.
         let files = self.writer.references.scan_next(self.log, &chunk);
@@ -413,6 +417,7 @@ impl ChunkAppender<'_> {
     /// Handles a flush request, which is acknowledged once all earlier chunks are durable.
     fn flush(&mut self, by: AgentId, claim: ChunkClaim, ack: ChunkAck) {
         if self.task.check_claim(by, claim).is_ok() {
+            self.discard_abandoned_output(claim);
             if self.abandons_unfinished_output(claim) {
                 // If the earlier attempt had set `resume`, this one may mean to continue too. If this
                 // actor started after the last chunk was written, it cannot know whether the worker
@@ -452,9 +457,24 @@ impl ChunkAppender<'_> {
 
     fn discard_unfinished_output(&mut self, claim: ChunkClaim) {
         // The first chunk of a new attempt restarts the stream, so an empty `Step` chunk is enough.
-        let step = Json::from_value(&StreamPart::new(PartKind::Step));
+        self.append_step(claim, false);
+    }
+
+    /// If the task has started over since the last chunk, discards even the finished output.
+    fn discard_abandoned_output(&mut self, claim: ChunkClaim) {
+        let record = self.task.record.queue.as_ref();
+        let last_abandoned = record.and_then(|record| record.last_abandoned_attempt);
+        let has_output = self.log.summary().output_bytes > 0;
+        if has_output && last_abandoned.is_some_and(|attempt| self.log.attempt() <= attempt) {
+            self.append_step(claim, true);
+        }
+    }
+
+    fn append_step(&mut self, claim: ChunkClaim, discards_all: bool) {
+        let mut part = ChunkPart::plain(Json::from_value(&StreamPart::new(PartKind::Step)));
+        part.discards_all = discards_all;
         self.append(NewChunk {
-            part: Some(ChunkPart::plain(step)),
+            part: Some(part),
             ..NewChunk::empty().with_claim(claim)
         });
     }

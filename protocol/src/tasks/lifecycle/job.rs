@@ -803,6 +803,7 @@ impl Job {
 
                     if !keeps_progress {
                         self.has_discarded_progress = true;
+                        record.last_abandoned_attempt = Some(self.state.attempt);
                         record.replay = None;
                         record.key_seed = Some(derive_key_seed(
                             task.id,

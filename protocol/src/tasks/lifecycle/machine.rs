@@ -292,6 +292,11 @@ fn reassign(
     claims::dismiss_keeper(state, effects, ClaimEndReason::Released);
     holds::lift_divergence(state);
     parking::leave_wait_lane(state, effects);
+    // A task that starts over has not begun its waits, and its callback URLs are revoked. A task
+    // that keeps its step records just parks again.
+    if starts_over || state.has_step_records() {
+        parking::wake(state, effects);
+    }
     effects.push(JobEffect::Reassigned {
         provider,
         by,

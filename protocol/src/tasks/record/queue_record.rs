@@ -209,6 +209,10 @@ pub struct QueueRecord {
     /// The last attempt that restarted the output on the task's channel.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub output_restart: Option<u32>,
+    /// The last attempt before a reassignment made the task start over. The next attempt that writes
+    /// discards all output up to there.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub last_abandoned_attempt: Option<u32>,
     #[serde(default, skip_serializing_if = "is_default")]
     pub links: TaskLinks,
     #[serde(default, skip_serializing_if = "is_default")]
@@ -356,6 +360,7 @@ impl QueueRecord {
             input_needed: false,
             is_dead_letter: false,
             output_restart: None,
+            last_abandoned_attempt: None,
             links: TaskLinks::default(),
             waits: TaskWaits::default(),
             replay: None,

@@ -82,6 +82,7 @@ impl QueueRecord {
             input_needed: false,
             is_dead_letter: false,
             output_restart: None,
+            last_abandoned_attempt: None,
             waits: TaskWaits::default(),
             replay: None,
             continues: Vec::new(),
