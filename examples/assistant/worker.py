@@ -24,7 +24,7 @@ assistant = Agent(model, deps_type=Task)
 planner = Agent(model, instructions=prompts.PLANNER, output_type=list[str])
 writer = Agent(model, instructions=prompts.WRITER)
 actions = FunctionToolset[Task]()
-worker = Worker(strict=True)
+worker = Worker()
 
 
 def cost(_model: str | None, usage: ModelUsage) -> float:

@@ -11,7 +11,7 @@ from muster_agents.pydantic_ai import run
 MODEL = os.environ.get("MODEL", "test")
 support_agent = Agent(MODEL, deps_type=Task, instructions="Help a shop's customers. Look orders up first.")
 research_agent = Agent(MODEL, instructions="Say in one sentence what may have become of this order.")
-worker = Worker(strict=True)
+worker = Worker()
 
 
 @support_agent.tool

@@ -3,7 +3,7 @@
 import { writeFile } from "node:fs/promises";
 import { Worker } from "muster-agents";
 
-const worker = new Worker({ strict: true });
+const worker = new Worker();
 worker.task("review", { price: "0.50" }, (task) => `It has ${task.text.trim().split(/\s+/).length} words.`);
 worker.on("vote", () => "yes");
 worker.on("published", async (task) => {

@@ -7,7 +7,7 @@ from muster_agents import Task, Worker
 ARCHIVIST = "did:web:archivist"
 # A hard deadline also ends an order whose seller waits for an answer from the user.
 DEADLINE: dict[str, Any] = {"deadline_ms": 600_000, "hard_deadline": True}
-worker = Worker(strict=True)
+worker = Worker()
 
 
 @worker.task("plan")

@@ -4,7 +4,7 @@ from fake_models import model, render
 
 from muster_agents import Task, Worker
 
-worker = Worker(strict=True)
+worker = Worker()
 
 
 @worker.task("write", price="4", floor="2.50")

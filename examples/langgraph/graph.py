@@ -25,7 +25,7 @@ def send(state: MessagesState) -> MessagesState:
 
 
 graph = StateGraph(MessagesState).add_sequence([draft, send]).add_edge(START, "draft").compile()
-worker = Worker(strict=True)
+worker = Worker()
 
 
 @worker.task("mail")

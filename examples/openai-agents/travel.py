@@ -23,7 +23,7 @@ def book(city: str) -> str:
 
 
 agent = Agent[Task]("Travel agent", instructions="Check the weather, then book.", tools=[weather, book])
-worker = Worker(strict=True)
+worker = Worker()
 
 
 @worker.task("travel")

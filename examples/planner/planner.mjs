@@ -4,7 +4,7 @@ import { fileURLToPath } from "node:url";
 import { Worker } from "muster-agents";
 import { model } from "./fake-model.mjs";
 
-export const worker = new Worker({ strict: true });
+export const worker = new Worker();
 
 worker.task("plan", async (task) => {
   const questions = await task.step("split", async () => {

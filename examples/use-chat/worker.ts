@@ -4,7 +4,7 @@ import { Worker } from "muster-agents";
 import { run } from "muster-agents/ai-sdk";
 import { agent } from "./agent.ts";
 
-export const worker = new Worker({ strict: true }).task("support", (task) => run(task, agent));
+export const worker = new Worker().task("support", (task) => run(task, agent));
 
 // A test imports this file, and serves the worker by itself.
 if (import.meta.main) await worker.run();

@@ -389,7 +389,7 @@ export class Client {
    * `amounts` field contains the usage. If you group by hour or by day, the `at` field is the start of that hour or
    * day. If you group by a tag such as `org`, the `value` field contains that tag's value, such as "acme".
    *
-   * If tasks with usage on the requested days have been deleted, this method logs a warning.
+   * If some totals may be too low, this method logs a warning.
    */
   usage(query: UsageQuery = {}): Promise<UsageSum[]> {
     return usageSums(this.#api, query);

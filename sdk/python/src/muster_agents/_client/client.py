@@ -222,11 +222,9 @@ class AsyncTaskHandle(Generic[Output]):
         await self._api.request("POST", f"{self._path}/events", selection.event_request(name, body, key))
 
     async def cancel(self, *, descendants: bool = False) -> None:
-        """Cancels the task and its unfinished child tasks.
+        """Cancels the task and its open descendants, also below a completed child.
 
-        Pass `descendants=True` to also cancel tasks that a completed child left running. For example, a child starts
-        task B with `task.start`, and then completes. `cancel()` leaves B running, but `cancel(descendants=True)`
-        cancels B. If B keeps running, the cancelled task gets the warning `descendant_not_cancelled`.
+        If the task itself has completed, pass `descendants=True` to cancel the background tasks that it left running.
         """
         body = without_none(descendants=descendants or None, idempotency_key=uuid.uuid4().hex)
         await self._api.request("POST", f"{self._path}/cancel", body)
@@ -235,7 +233,7 @@ class AsyncTaskHandle(Generic[Output]):
         """Retries a failed or cancelled task as a new task, which reuses the results of completed steps.
 
         To repeat completed steps, set `from_step` to the first step that should run again. Pass "start" to repeat all
-        steps.
+        steps. With `from_step`, you can also retry a held task.
         """
         body = without_none(**{"from": from_step}, idempotency_key=uuid.uuid4().hex)
         task = await self._api.request("POST", f"{self._path}/retry", body)
@@ -670,8 +668,8 @@ class AsyncClient(MarketplaceClient, ChannelClient):
     async def usage(self, **query: Unpack[UsageQuery]) -> list[Object]:
         """Returns usage totals for the account that owns this client.
 
-        Each total has the form `{at, value, amounts}`, where `amounts` contains the usage. If tasks with usage on the
-        requested days have been deleted, this method logs a warning.
+        Each total has the form `{at, value, amounts}`, where `amounts` contains the usage. If some totals may be too
+        low, this method logs a warning.
 
         For example, `usage(per="org", every="day")` returns one total for each organisation and day. In each
         total, `at` is the start of the day, and `value` is the organisation, such as "acme".

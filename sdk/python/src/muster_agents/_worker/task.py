@@ -212,7 +212,7 @@ class Task(TaskFields):
     async def use(self, **amounts: Amount | None) -> None:
         """Records usage, as in `use(tokens=1840, cost="0.012")`.
 
-        Call this method inside the step that caused the usage.
+        Call this method inside the step that caused the usage. Outside steps, the usage counts again in every replay.
         """
         await meters.use(self._attempt, amounts)
 
@@ -222,8 +222,7 @@ class Task(TaskFields):
         For example, `acquire(tokens=1000)` waits until 1,000 tokens are available, and then counts them as used. You
         define rate limits with `Client.rule`.
 
-        Call this method at the start of a step. If the wait is long, the task is parked, and the step later starts
-        again. A step that has already awaited other work stays on the worker instead.
+        Call this method at the start of a step. If a rate limit causes a long wait, Muster parks the task.
         """
         await meters.acquire(self._attempt, amounts)
 

@@ -212,9 +212,8 @@ export class TaskHandle<Output = Json> {
   }
 
   /**
-   * Cancels the task and its unfinished child tasks. A child that has already completed may have started background
-   * tasks with `task.start`. By default, those background tasks keep running. Pass `descendants: true` to cancel them
-   * too. If one keeps running, the cancelled task gets the warning `descendant_not_cancelled`.
+   * Cancels the task and its open descendants, also below a completed child. If the task itself has completed, pass
+   * `descendants: true` to cancel the background tasks that it left running.
    */
   async cancel(options: { descendants?: boolean } = {}): Promise<void> {
     checkOptionNames("cancel()", options, ["descendants"]);
