@@ -27,7 +27,6 @@ const SEARCHES = [
   ["protocol/src/protocol_endpoints", /(-32_\d{3})/g, "-32009"],
   ["node/src/mcp", /(-32_\d{3})/g, "-32001"],
   ["protocol/src/protocol_endpoints", /const (?:INTERRUPTED|TASK_HELD): &str = "(\w+)"/g, "task_held"],
-  ["actors/src", /\bfailed_outcome\(\s*"(\w+)",/g, "interrupted"],
 ];
 
 function codesIn(folder, pattern) {

@@ -246,7 +246,12 @@ impl HostSession {
             .classes
             .iter()
             .filter(|class| class.marketplace_instance.is_some())
-            .any(|class| state.runs.values().any(|run| class.is_marketplace_instance(&run.key)));
+            .any(|class| {
+                state
+                    .runs
+                    .values()
+                    .any(|run| class.is_marketplace_instance(&run.key))
+            });
         HostOffer {
             session: self.session.clone(),
             agent: self.identity.agent,

@@ -295,10 +295,19 @@ impl DirectMessages {
             data_fingerprint,
         };
 
-        let first = self.core.store.remember_direct_message(app, key, message).await;
-        match first.or(Err(Problem::BackendError))?.outcome_of(id, data_fingerprint) {
+        let first = self
+            .core
+            .store
+            .remember_direct_message(app, key, message)
+            .await;
+        match first
+            .or(Err(Problem::BackendError))?
+            .outcome_of(id, data_fingerprint)
+        {
             StoredPublication::New(_) => Ok(is_reachable && self.deliver(meter, request)),
-            StoredPublication::Mismatch(first) if first.seq == SEQ_IF_CONNECTED => Err(Problem::KeyMismatch),
+            StoredPublication::Mismatch(first) if first.seq == SEQ_IF_CONNECTED => {
+                Err(Problem::KeyMismatch)
+            }
             // The first message may not have been stored. Storing it again finds out, and is safe.
             repeat => Ok(repeat.stamp().seq == SEQ_IF_CONNECTED),
         }

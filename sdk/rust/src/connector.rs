@@ -6,9 +6,9 @@ mod tunnel;
 use std::collections::HashMap;
 use std::error::Error;
 use std::io::{self, ErrorKind};
+use std::iter;
 use std::sync::Arc;
 use std::time::Duration;
-use std::iter;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;

@@ -163,7 +163,10 @@ impl NotificationForwarder {
 
 impl TopicListener for NotificationForwarder {
     fn on_event(&self, event: &str, payload: &Json) {
-        self.enqueue(QueuedAgentNotification::Event(event.into(), payload.clone()));
+        self.enqueue(QueuedAgentNotification::Event(
+            event.into(),
+            payload.clone(),
+        ));
     }
 }
 

@@ -6,7 +6,9 @@ use muster_protocol::base::idempotency::Hash;
 use muster_protocol::base::ids::AppId;
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
-use muster_protocol::realtime::log::{ChannelId, KeyedMessage, MessageStamp, Publication, StoredPublication};
+use muster_protocol::realtime::log::{
+    ChannelId, KeyedMessage, MessageStamp, Publication, StoredPublication,
+};
 use muster_protocol::realtime::namespace::HistoryRetention;
 
 use super::StoreResult;

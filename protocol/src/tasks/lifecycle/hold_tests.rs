@@ -144,7 +144,10 @@ fn an_error_before_the_records_holds_the_task_at_its_last_try_and_returns_only_i
     raise(&mut job, false);
     claim(&mut job, SECOND);
     raise(&mut job, true);
-    assert_eq!((job.state.current_hold(), job.state.tries_used()), (None, 2));
+    assert_eq!(
+        (job.state.current_hold(), job.state.tries_used()),
+        (None, 2)
+    );
 
     claim(&mut job, SECOND);
     raise(&mut job, true);
@@ -158,7 +161,10 @@ fn an_error_before_the_records_exhausts_the_tries_of_their_sole_writer_or_a_stri
         let mut job = replaying(process);
         job.state.is_strict = is_strict;
         raise(&mut job, true);
-        assert_eq!(error_type(error_of(&job)).as_deref(), Some("tries_exhausted"));
+        assert_eq!(
+            error_type(error_of(&job)).as_deref(),
+            Some("tries_exhausted")
+        );
     }
 }
 

@@ -57,7 +57,14 @@ async fn remember_keys(
     for (channel, key, message) in messages {
         let MessageStamp { id, seq, ts } = message.stamp;
         let fingerprint = message.data_fingerprint;
-        rows.push(Vec::from(values![*channel, key.to_vec(), id, seq, ts, fingerprint]));
+        rows.push(Vec::from(values![
+            *channel,
+            key.to_vec(),
+            id,
+            seq,
+            ts,
+            fingerprint
+        ]));
     }
     sql.query_for_each(upsert, &rows, read_keyed_message).await
 }
@@ -82,15 +89,25 @@ async fn publish(
             stamp,
             data_fingerprint: publication.data_fingerprint,
         };
-        keyed_messages.push((publication.channel, publication.key.unwrap_or_default(), message));
+        keyed_messages.push((
+            publication.channel,
+            publication.key.unwrap_or_default(),
+            message,
+        ));
     }
 
     let mut appended = append(sql, &retained, channels_max).await?.into_iter();
     let mut originals = remember_keys(sql, &keyed_messages).await?.into_iter();
-    let outcomes = publications.iter().map(|publication| match publication.retention {
-        Some(_) => appended.next()?,
-        None => Some(originals.next()?.outcome_of(publication.id, publication.data_fingerprint)),
-    });
+    let outcomes = publications
+        .iter()
+        .map(|publication| match publication.retention {
+            Some(_) => appended.next()?,
+            None => Some(
+                originals
+                    .next()?
+                    .outcome_of(publication.id, publication.data_fingerprint),
+            ),
+        });
     Ok(outcomes.collect())
 }
 

@@ -9,7 +9,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Any, TypeVar, cast
 
-from .._attempt.attempt import Attempt, node_output
+from .._attempt.attempt import Attempt
 from .._replay.digests import digest_of_arguments
 from .._replay.earlier_ids import with_earlier_ids
 from .._rest import agents, realtime

@@ -267,10 +267,7 @@ impl Supervisor<'_> {
             HandlerOutcome::Waiting(_) | HandlerOutcome::Stopped => {}
         }
 
-        Ok(HandlerEnd {
-            outcome,
-            blame,
-        })
+        Ok(HandlerEnd { outcome, blame })
     }
 
     /// Marks the steps that caused the handler's error as failed, so that the next try runs them
@@ -519,13 +516,7 @@ impl Supervisor<'_> {
         }
     }
 
-    async fn report(
-        &self,
-        HandlerEnd {
-            outcome,
-            blame,
-        }: HandlerEnd,
-    ) -> Result {
+    async fn report(&self, HandlerEnd { outcome, blame }: HandlerEnd) -> Result {
         let attempt = self.attempt;
         match outcome {
             HandlerOutcome::Returned(Ok(output)) => self.complete(output).await,

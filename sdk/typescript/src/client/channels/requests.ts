@@ -55,7 +55,12 @@ async function request<T>(api: Api, path: string, body?: object): Promise<T> {
   }
 }
 
-export async function publishData(api: Api, channel: string, data: unknown, idempotencyKey: string): Promise<Publication> {
+export async function publishData(
+  api: Api,
+  channel: string,
+  data: unknown,
+  idempotencyKey: string,
+): Promise<Publication> {
   const path = realtimePath("channels", channel, "publish");
   const { seq } = await request<{ seq?: number }>(api, path, { data: data ?? null, idempotencyKey });
   return { seq: seq ?? null };
