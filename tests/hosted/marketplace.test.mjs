@@ -201,11 +201,17 @@ describe("hosted agents in the marketplace", { concurrency: 2 }, () => {
     const own = await World.ofTest(t);
     const early = await customerOf(own);
     const [task, note] = [await early.order({}), await early.message("note")];
+    const begunWithoutClaim = await early.order({});
+    await own.server.ok("POST", `/api/v1/tasks/${begunWithoutClaim.id}/emit`, {
+      key: own.agent.key,
+      body: { content: "zero" },
+    });
     await own.host("chat-agent.mjs");
     assert.equal(await early.seesOnline(), false);
     await own.host("provider.mjs");
     await becomes(early.seesOnline, true);
     await early.outcome(task, "completed");
+    await early.outcome(begunWithoutClaim, "completed");
     await becomes(() => early.messageStatus(note), "acknowledged");
     await own.hosting.stop();
     await becomes(early.seesOnline, false);

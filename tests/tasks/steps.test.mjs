@@ -224,10 +224,10 @@ describe("step records", () => {
     for (const [progress, from] of [
       [{ records: [record(1, "pay")] }, "start"],
       [{ checkpoint: { paid: true } }, "start"],
-      [{ records: [record(1, "q", { kind: "approval", status: "waiting" })] }, undefined],
+      [{ records: [record(1, "nap", { kind: "sleep", status: "waiting" })] }, undefined],
     ]) {
       const { fleet, worker, task, claim } = await claimed();
-      await act(worker, "release", claim, { ...progress, questions: [approval("q")] });
+      await act(worker, "release", claim, { ...progress, sleep_ms: 3_600_000 });
       const successor = await fleet.worker({ records: { strict: true } });
       const reassign = (more) =>
         fleet.ask(fleet.client, `POST /${task.id}/reassign`, { provider_agent_id: successor.agent.id, ...more });
@@ -237,10 +237,18 @@ describe("step records", () => {
       assert.deepEqual(codesOf((await reassign({ from })).data), []);
       assert.deepEqual(await fleet.ok(fleet.client, `GET /${task.id}/steps`), []);
 
-      await fleet.ok(fleet.client, `POST /${task.id}/answers`, answers("q", true));
       const again = await successor.next();
       assert.deepEqual([again.task.id, again.checkpoint], [task.id, null]);
     }
+  });
+
+  test("a task that has asked a question cannot start over, because its answer is about the old work", async () => {
+    const { fleet, worker, task, claim } = await claimed();
+    const records = [record(1, "q", { kind: "approval", status: "waiting" })];
+    await act(worker, "release", claim, { records, questions: [approval("q")] });
+    const reassignment = { provider_agent_id: (await fleet.worker()).agent.id, from: "start" };
+    const { error } = await fleet.ask(fleet.client, `POST /${task.id}/reassign`, reassignment);
+    assert.match(error.message, /has asked a question/);
   });
 
   test("a cancellation or a failure reaches below a completed child, but not into a seller's finished work", async () => {

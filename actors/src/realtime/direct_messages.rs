@@ -79,6 +79,11 @@ impl DirectRequest<'_> {
         self.agent.is_none() && self.grant.key.kind == KeyKind::Publishable
     }
 
+    /// Whether the message reaches no connection before its recipient is known to accept anonymous peers.
+    fn is_held_back(&self, meter: &AppMeter) -> bool {
+        self.is_anonymous() && meter.is_bound() && agent_of(self.to).is_some()
+    }
+
     fn key_hash(&self) -> Option<Hash> {
         let parts = [self.to, self.message.from, self.idempotency_key?];
         Some(hash(&parts.map(str::as_bytes)))
@@ -253,7 +258,7 @@ impl DirectMessages {
         meter: &Arc<AppMeter>,
         request: DirectRequest<'_>,
     ) -> Result<(), Problem> {
-        let Some(key) = request.key_hash() else {
+        let Some(key) = request.key_hash().filter(|_| !request.is_held_back(meter)) else {
             let is_connected = self.send_to_connections(meter, request)?;
             return self.store_and_wait(meter, request, is_connected).await;
         };
@@ -341,7 +346,7 @@ impl DirectMessages {
     }
 
     fn deliver(&self, meter: &AppMeter, request: DirectRequest<'_>) -> bool {
-        if request.is_anonymous() && meter.is_bound() && agent_of(request.to).is_some() {
+        if request.is_held_back(meter) {
             return false;
         }
 

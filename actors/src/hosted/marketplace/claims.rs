@@ -8,17 +8,17 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use muster_protocol::base::error_code::Refusal;
+use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::json::Json;
 use muster_protocol::hosted::relay::InstanceFailure;
 use muster_protocol::queues::matching::{Addressing, WorkFilter};
 use muster_protocol::tasks::finish_requests::FinishOptions;
-use muster_protocol::tasks::lifecycle::event::WorkerAction;
+use muster_protocol::tasks::lifecycle::event::{WaitRequest, WorkerAction};
 use muster_protocol::tasks::lifecycle::job::Job;
 use muster_protocol::tasks::lifecycle::processes::ProcessKey;
 use muster_protocol::tasks::lifecycle::suspects::WorkerLoad;
-use muster_protocol::tasks::record::TaskOutcome;
+use muster_protocol::tasks::record::{Task, TaskOutcome, TaskStatus};
 use muster_protocol::tasks::steps::versions::ReplaySupport;
 use serde_json::json;
 use tokio_util::sync::CancellationToken;
@@ -27,6 +27,7 @@ use super::notifications::NotificationForwarder;
 use super::stand_in::StandIn;
 use crate::files::attaching::attach_output;
 use crate::hosted::offers::TaskHost;
+use crate::ports::store::{PageRequest, TaskFilter};
 use crate::pubsub::Subscription;
 use crate::queues::{
     ALL_CAPABILITIES, ClaimCaller, WorkSource, WorkerEvent, WorkerHandle, process_topic,
@@ -35,6 +36,7 @@ use crate::runtime;
 
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 const RENEW_INTERVAL: Duration = Duration::from_secs(1);
+const TASKS_PER_READ: usize = 100;
 
 struct HostedWorkers {
     stand_in: Arc<StandIn>,
@@ -125,6 +127,8 @@ impl HostedWorkers {
             self.keeper = Some((process, subscription));
         }
 
+        requeue_unclaimed_tasks(&self.stand_in, self.addressed_worker.caller()).await?;
+
         let addressed_filter = work_filter(host, Addressing::Addressed);
         let shared_source = self.shared_worker.source(shared_filter).await?;
         let addressed_source = self.addressed_worker.source(addressed_filter).await?;
@@ -208,7 +212,12 @@ async fn run_claimed_task(stand_in: &StandIn, caller: ClaimCaller, job: &Job, ho
                 .unwrap_or_else(|refusal| rejected_outcome(&refusal));
             default_options.into_action(outcome)
         }
-        Ok(Err(InstanceFailure::Moved | InstanceFailure::NotRun)) => Ok(release),
+        Ok(Err(InstanceFailure::Moved)) => Ok(release),
+        // If the host has kept the task's handler, it still does.
+        Ok(Err(InstanceFailure::NotRun)) => Ok(WorkerAction::Wait(Box::new(WaitRequest {
+            is_kept: job.assignment().is_some_and(|claim| claim.is_kept),
+            ..WaitRequest::new(release)
+        }))),
         // The default load is a placeholder. The queue replaces it with the worker's real load.
         Ok(Err(_)) => Ok(WorkerAction::HostLost(WorkerLoad::default())),
         // The node could not store a chunk, which is not the task's fault.
@@ -217,16 +226,72 @@ async fn run_claimed_task(stand_in: &StandIn, caller: ClaimCaller, job: &Job, ho
     };
     let Ok(action) = action else { return };
 
-    let report = || {
-        core.queues
-            .calls
-            .call(caller, job.id, Some(job.state.attempt), action.clone())
-    };
-    while report()
-        .await
-        .is_err_and(|refusal| refusal.code.retryable())
+    let result = report(stand_in, caller, job, &action).await;
+    // The stream asks what to do with the unfinished output of an earlier attempt, if this one has
+    // written nothing. A host that continues such output says so itself.
+    if result.is_err_and(|refusal| refusal.code == ErrorCode::InvalidPayload)
+        && stand_in.discard_unfinished_output(job).await.is_ok()
     {
-        tokio::time::sleep(RETRY_DELAY).await;
+        // If this is rejected too, the claim expires, and the task gets another attempt.
+        let _ = report(stand_in, caller, job, &action).await;
+    }
+}
+
+/// Ends the claim with this action, as soon as the store is available.
+async fn report(
+    stand_in: &StandIn,
+    caller: ClaimCaller,
+    job: &Job,
+    action: &WorkerAction,
+) -> Result<(), Refusal> {
+    let calls = &stand_in.services.core.queues.calls;
+    let attempt = Some(job.state.attempt);
+    loop {
+        match calls.call(caller, job.id, attempt, action.clone()).await {
+            Err(refusal) if refusal.code.retryable() => tokio::time::sleep(RETRY_DELAY).await,
+            result => return result.map(drop),
+        }
+    }
+}
+
+/// Returns to the queue the agent's tasks that were begun without a claim, as the stores of 0.2.0
+/// have them. No host is running such a task, and nothing would ever offer it again.
+async fn requeue_unclaimed_tasks(stand_in: &StandIn, caller: ClaimCaller) -> Result<(), Refusal> {
+    let core = &stand_in.services.core;
+    let filter = TaskFilter {
+        agent: Some(stand_in.agent),
+        provider: Some(stand_in.agent),
+        status: Some(TaskStatus::InProgress),
+        ..TaskFilter::default()
+    };
+    let is_unclaimed = |task: &&Task| {
+        let record = task.queue.as_ref();
+        record.is_none_or(|record| record.unclaimed_attempt == Some(record.attempt))
+    };
+
+    let mut after = None;
+    loop {
+        let request = PageRequest {
+            limit: TASKS_PER_READ,
+            after,
+        };
+        let page = core.store.tasks(filter.clone(), request).await?;
+        for task in page.items.iter().filter(is_unclaimed) {
+            let release = WorkerAction::Release {
+                delay_ms: Some(0),
+                message: None,
+            };
+            match core.queues.calls.call(caller, task.id, None, release).await {
+                Err(refusal) if refusal.code.retryable() => return Err(refusal),
+                // Any other refusal means that the task has ended meanwhile.
+                _ => {}
+            }
+        }
+
+        after = page.next;
+        if after.is_none() {
+            return Ok(());
+        }
     }
 }
 

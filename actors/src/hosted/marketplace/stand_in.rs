@@ -224,6 +224,13 @@ impl StandIn {
         Ok(result)
     }
 
+    /// Writes an empty step as the attempt's first chunk, which restarts the stream.
+    pub async fn discard_unfinished_output(&self, job: &Job) -> Result<(), Refusal> {
+        let step = Json::from_value(&json!({ "part": { "type": "step" } }));
+        let pending_ack = self.emit_chunk(job.id, job.state.attempt, &step).await?;
+        wait_for_all_acks(&mut pending_ack.into_iter().collect()).await
+    }
+
     /// Returns how long the task must wait for its budgets. Fails if a spent budget ends the task.
     async fn check_budget(&self, task_id: TaskId) -> Result<Duration, Refusal> {
         let core = &self.services.core;

@@ -38,6 +38,24 @@ fn kept(n: u8, seq: u64) -> MessageStamp {
     }
 }
 
+pub async fn a_key_is_remembered_without_history_also_within_one_batch(store: &dyn Store) {
+    let unretained = |n, key| Publication {
+        retention: None,
+        ..publication(n, 1, Some(key))
+    };
+    let batch = vec![unretained(1, 2), unretained(2, 1), unretained(3, 2)];
+    let stored = store.publish(batch, 9).await.unwrap();
+
+    assert_eq!(
+        stored,
+        [
+            Some(StoredPublication::New(kept(1, 0))),
+            Some(StoredPublication::New(kept(2, 0))),
+            Some(StoredPublication::Duplicate(kept(1, 0)))
+        ]
+    );
+}
+
 pub async fn messages_are_numbered_and_the_last_are_kept(store: &dyn Store) {
     let first = vec![
         publication(1, 1, None),

@@ -309,7 +309,7 @@ macro_rules! conformance_of {
             hosted: classes_belong_to_whoever_names_them_first, states_are_written_by_the_newest_owner_alone,
                 timers_run_in_their_order_one_at_a_time, timers_are_replaced_cancelled_and_forgotten;
             interventions: questions_are_asked_once_and_settled_once;
-            app_history: messages_are_numbered_and_the_last_are_kept, a_key_publishes_once,
+            app_history: a_key_is_remembered_without_history_also_within_one_batch, messages_are_numbered_and_the_last_are_kept, a_key_publishes_once,
                 an_app_keeps_so_many_channels_until_they_are_quiet, the_first_message_since_a_time_is_found,
                 each_connection_resumes_once_from_the_lowest_position;
             audiences: agents_are_found_by_whom_they_are_for;

@@ -38,6 +38,7 @@ fn needs_rule_slot(job: &Job) -> bool {
     state.policy.may_run_unclaimed
         && state.phase == JobPhase::Queued
         && !state.has_rule_slot
+        && state.current_hold().is_none()
         && (job.as_created.is_some() || job.is_changed)
 }
 

@@ -105,7 +105,8 @@ impl JobState {
         }
         question_turn::settle(self, &mut effects, now, event);
         holds::keep_out_of_lanes(self, &mut effects);
-        self.has_rule_slot &= matches!(self.phase, JobPhase::Queued | JobPhase::Claimed);
+        self.has_rule_slot &= matches!(self.phase, JobPhase::Queued | JobPhase::Claimed)
+            && self.current_hold().is_none();
         deadline::update_pause(self, now);
 
         (effects, result)
@@ -294,7 +295,7 @@ fn reassign(
     parking::leave_wait_lane(state, effects);
     // A task that starts over has not begun its waits, and its callback URLs are revoked. A task
     // that keeps its step records just parks again.
-    if starts_over || state.has_step_records() {
+    if (starts_over || state.has_step_records()) && !state.waits.has_own_open_questions() {
         parking::wake(state, effects);
     }
     effects.push(JobEffect::Reassigned {

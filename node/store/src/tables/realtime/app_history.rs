@@ -52,21 +52,35 @@ async fn remember_keys(
 ) -> Result<Vec<KeyedMessage>, SqlFailure> {
     let upsert = "INSERT INTO app_message_keys (channel, key, id, seq, published_at, data_fingerprint)
         VALUES (?1, ?2, ?3, ?4, ?5, ?6) ON CONFLICT (channel, key) DO UPDATE SET seq = app_message_keys.seq
-        RETURNING id, seq, published_at, data_fingerprint";
-    let mut rows = Vec::new();
+        RETURNING channel, key, id, seq, published_at, data_fingerprint";
+    // PostgreSQL rejects a statement that writes a row twice. The order prevents deadlocks.
+    let mut first_by_key = BTreeMap::new();
     for (channel, key, message) in messages {
+        first_by_key
+            .entry((*channel, key.to_vec()))
+            .or_insert(*message);
+    }
+
+    let mut rows = Vec::new();
+    for ((channel, key), message) in &first_by_key {
         let MessageStamp { id, seq, ts } = message.stamp;
         let fingerprint = message.data_fingerprint;
         rows.push(Vec::from(values![
             *channel,
-            key.to_vec(),
+            key.clone(),
             id,
             seq,
             ts,
             fingerprint
         ]));
     }
-    sql.query_for_each(upsert, &rows, read_keyed_message).await
+
+    let read = |row: &mut Row<'_>| Ok(((row.take()?, row.take()?), read_keyed_message(row)?));
+    first_by_key.extend(sql.query_for_each(upsert, &rows, read).await?);
+    let originals = messages
+        .iter()
+        .map(|(channel, key, _)| first_by_key[&(*channel, key.to_vec())]);
+    Ok(originals.collect())
 }
 
 /// Stores the keys of the messages on channels without history, and the other messages whole.

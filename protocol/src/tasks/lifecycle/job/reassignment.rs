@@ -29,7 +29,8 @@ pub(super) fn keeps_progress(record: &QueueRecord, provider: AgentId, starts_ove
 
 impl Job {
     /// Rejects a reassignment that would discard progress, unless the client has asked to start over.
-    /// Undos run only when their task ends, so a task that has any can never start over.
+    /// Undos run only when their task ends, so a task that has any can never start over. Nor can one
+    /// that has asked a question, because the new work would get the answer about the old work.
     pub(super) fn check_discarding_progress(&self, starts_over: bool) -> Result<(), Refusal> {
         // An earlier event of this transaction may have saved progress that is not stored yet.
         let unstored = self.effects.iter().map(|effect| match effect {
@@ -38,11 +39,19 @@ impl Job {
             _ => SavedProgress::Nothing,
         });
 
-        match unstored.fold(self.saved_progress, SavedProgress::max) {
+        let progress = unstored.fold(self.saved_progress, SavedProgress::max);
+        let is_discarding = progress != SavedProgress::Nothing || self.state.has_step_records();
+
+        match progress {
             SavedProgress::WorkWithUndos => Err(Refusal::with_message(
                 ErrorCode::TaskNotActive,
                 "this task cannot be reassigned, because its work must be undone before it is repeated. \
                  Cancel the task, which runs its undos, and submit a new task to the other agent",
+            )),
+            _ if is_discarding && self.state.waits.times_asked > 0 => Err(Refusal::with_message(
+                ErrorCode::TaskNotActive,
+                "this task cannot be reassigned, because it has asked a question about its work so far. \
+                 Cancel the task, and submit a new task to the other agent",
             )),
             SavedProgress::Work if !starts_over => Err(Refusal::field(
                 ErrorCode::InvalidPayload,
