@@ -78,11 +78,6 @@ test("prepareStep sees a message, and may change it", async () => {
   assert.deepEqual(promptsOf(world)[1], ["user: one", ...CALL, "user: Hidden."]);
 });
 
-test("a deploy that switches steering on gives no message to a recorded request", async () => {
-  const world = await comparison.onMuster({ ...steered({ isOn: (task) => task.attempt > 1 }), turns: ["one"] });
-  assert.deepEqual(promptsOf(world).at(-1), ["user: one", ...CALL, ...CALL, ...CALL, `${STEERING}\n\nThanks.`]);
-});
-
 test("a message that arrives during the last request becomes the next turn", async () => {
   const send = sender("Too late.");
   const world = await comparison.onMuster({ ...steered(), turns: ["one"], script: async () => say(await send()) });

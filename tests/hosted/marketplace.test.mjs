@@ -202,7 +202,7 @@ describe("hosted agents in the marketplace", { concurrency: 2 }, () => {
     const early = await customerOf(own);
     const [task, note] = [await early.order({}), await early.message("note")];
     const begunWithoutClaim = await early.order({});
-    await own.server.ok("POST", `/api/v1/tasks/${begunWithoutClaim.id}/emit`, {
+    await own.server.ok("POST", `/api/v1/tasks/${begunWithoutClaim.id}/chunks`, {
       key: own.agent.key,
       body: { content: "zero" },
     });

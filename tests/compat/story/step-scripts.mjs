@@ -85,7 +85,8 @@ export const CASES = {
     ...afterFinished(GO, "went"),
     waitingFor: ["event"],
     waitsAt: "go",
-    usage: { requests: "1", tokens: "15" },
+    // The five tokens outside a step count again in today's attempt.
+    usage: { requests: "1", tokens: "20" },
   },
   failed: {
     ...afterFinished(step("ship", ["key"], inRelease("failed", ["fatal", "no van"]), value("shipped")), "shipped"),

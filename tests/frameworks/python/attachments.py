@@ -6,7 +6,7 @@ from unittest import mock
 from comparison import IS_FULL_SIZE, Pattern
 from scripted_model import say
 
-from muster_agents._frameworks import state_files
+from muster_agents._attempt.attempt import Attempt
 from muster_agents._rest import attachments
 
 BUDGET_BYTES = 20 * 1024 * 1024 if IS_FULL_SIZE else 512 * 1024
@@ -31,9 +31,9 @@ def check_attachments(comparison, handler):
     assert attachments._BYTES_MAX == 20 * 1024 * 1024
     with (
         mock.patch.object(attachments, "_BYTES_MAX", BUDGET_BYTES),
-        mock.patch.object(state_files, "history_shortened", wraps=state_files.history_shortened) as warning,
+        mock.patch.object(Attempt, "warn", autospec=True, side_effect=Attempt.warn) as warn,
     ):
         assert comparison.stored_bytes(pattern) < 100_000
     note = f"[File 1.pdf (application/pdf) at {files[1]['url']}, no longer shown]"
     assert seen == [[a], [a, b], [a, note, c]]
-    assert warning.called
+    warn.assert_any_call(mock.ANY, "history_shortened")

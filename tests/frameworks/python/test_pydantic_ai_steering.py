@@ -6,25 +6,19 @@ import pytest
 from pydantic_ai import Agent, Tool
 from pydantic_ai.models.test import TestModel as FixedModel
 from pydantic_ai_patterns import model
-from steered_chats import PAID, STEERED, SteeredChat, check_crashes, check_refusal, check_retry
+from steered_chats import SteeredChat, check_crashes, check_refusal, check_retry
 
 from muster_agents import Worker
 from muster_agents.pydantic_ai import run
 
 
-def answer(world, task, look, pay, steering=True):
-    return run(task, Agent(model(world), tools=[look, Tool(pay, requires_approval=True)]), steering=steering)
+def answer(world, task, look, pay):
+    return run(task, Agent(model(world), tools=[look, Tool(pay, requires_approval=True)]), steering=True)
 
 
 @pytest.mark.parametrize("check", [check_crashes, check_retry])
 def test_the_model_the_stream_and_the_memory_get_each_message_once(comparison, check):
     check(comparison, answer)
-
-
-def test_a_deploy_that_switches_steering_on_gives_no_message_to_a_recorded_request(comparison):
-    chat = SteeredChat(comparison, lambda world, task, *tools: answer(world, task, *tools, task.attempt > 1))
-    chat.send("one")
-    assert chat.prompts[1:] == [STEERED[:-1], [*STEERED[:-1], *PAID[-2:], STEERED[-1]]]
 
 
 def test_the_handler_does_not_read_a_message_again_after_a_replay(comparison):

@@ -61,7 +61,7 @@ def test_a_delegate_or_an_amount_that_is_not_counted_causes_a_warning(comparison
     amount, delegate = world.outcomes[0].task.get()["warnings"]
     assert (amount["code"], delegate["code"]) == ("usage_missing", "usage_missing")
     assert "'cost'" in amount["message"]
-    assert "ran a Pydantic AI agent directly" in delegate["message"]
+    assert "'an agent'" in delegate["message"]
 
 
 def test_a_tool_that_reports_its_delegate_s_usage_causes_no_warning(comparison):

@@ -52,7 +52,7 @@ export const USAGE_CASES = {
       ]);
   },
 
-  async "a client logs that the totals lack a deleted task"(projects) {
+  async "the totals keep the usage of a deleted task"(projects) {
     const project = await projects.fresh();
     if (project.language === "hosted") return;
     await project.worker();
@@ -61,8 +61,9 @@ export const USAGE_CASES = {
     await project.server.ok("DELETE", `/api/v1/tasks/${task.id}`, { key: project.env.MUSTER_CLIENT_KEY });
 
     const { lines, err } = await project.startCaller([["usage", {}]]).succeeds();
-    assert.deepEqual(lines.find((line) => "result" in line).result, []);
-    assert.match(err, /may be too low/);
+    const [total] = lines.find((line) => "result" in line).result;
+    assert.deepEqual(total.amounts, { cost: "1" });
+    assert.doesNotMatch(err, /may be too low/);
   },
 
   async "a step that contains others is counted at each try, and does not pay again after a wait for its budget"(

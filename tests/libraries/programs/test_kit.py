@@ -45,18 +45,21 @@ def test_each_operation_is_cut_short_once_and_the_others_run_once(muster):
     assert {"".join(names) for names in runs.values()} == {"ab", "aab", "abb"}
 
 
-def test_it_reports_a_warning_that_only_a_crash_causes_and_a_mock_of_another_name(muster):
-    seen = set()
+def test_it_reports_what_only_a_crash_causes_and_a_mock_of_another_name(muster):
+    seen, changed = set(), "argument"
 
     def handler(task):
-        is_replay = task.id in seen
+        change = changed if task.id in seen else None
         seen.add(task.id)
-        task.step("renamed" if is_replay else "charge", int)
+        task.step("renamed" if change == "name" else "charge", str, change)
         task.step("notify", int)
 
     serve(muster, handler, steps={"pay": int, "notify": int})
-    assert [warning["code"] for warning in muster.run_with_crashes("job").warnings] == ["step_not_replayed"]
-    with pytest.warns(UserWarning, match="the mocks 'pay', and the steps 'charge', 'renamed' had no mock"):
+    assert [warning["code"] for warning in muster.run_with_crashes("job").warnings] == ["step_input_changed"]
+    changed = "name"
+    with pytest.raises(AssertionError, match="did not reach the recorded operations 'charge'"):
+        muster.run_with_crashes("job")
+    with pytest.warns(UserWarning, match="the mocks 'pay', and the steps 'charge' had no mock"):
         muster.close()
 
 
@@ -143,7 +146,8 @@ def test_events_are_sent_as_they_are_awaited_through_every_crash_and_a_check_kno
     assert muster.run_with_crashes("job", events={"paid": [1, 2]}).result == [1, 2, "none"]
     with pytest.raises(AssertionError, match="waits for event, but nothing in this test can end"):
         muster.run("job", events={"paid": [1]})
-    assert [muster.check(awaiting(name))[0]["verdict"] for name in ("paid", "sent")] == ["ok", "diverges"]
+    # A wait that the code no longer reaches is no mismatch.
+    assert [muster.check(awaiting(name))[0]["verdict"] for name in ("paid", "sent")] == ["ok", "ok"]
 
 
 def test_schedules_come_in_their_turn_and_a_crash_neither_starts_nor_posts_twice(muster):
@@ -231,18 +235,21 @@ def test_a_retry_is_not_waited_for_and_a_failure_is_raised(muster):
 
 
 def test_it_says_why_a_task_is_held(muster, monkeypatch):
-    serve(muster, lambda task: [task.step("charge", int), task.sleep(DAY)])
-    muster.client.submit("job")
+    serve(muster, lambda task: [task.step("charge", int), task.receive("paid")])
+    order = muster.client.submit("job")
     muster.skip(0)
     old_worker, serving = muster._serving.pop()
     old_worker.stop()
     serving.result()
 
-    serve(muster, lambda task: [task.step("pay", int), task.sleep(DAY)])
-    faster = SimpleNamespace(monotonic=lambda: 10 * time.monotonic(), sleep=time.sleep)
+    serve(muster, lambda task: [task.step("pay", int), task.receive("paid")])
+    order.notify("paid", None)
+    while not order.get().get("hold"):
+        time.sleep(0.05)
+    faster = SimpleNamespace(monotonic=lambda: 20 * time.monotonic(), sleep=time.sleep)
     monkeypatch.setattr("muster_agents.testing.time", faster)
     with pytest.raises(TimeoutError, match="held at 'charge', because its code has changed"):
-        muster.skip(2 * DAY)
+        muster.skip(0)
 
 
 def test_it_says_what_is_missing(monkeypatch):
@@ -272,8 +279,9 @@ def test_new_code_is_checked_against_the_tasks_that_old_code_has_parked(muster):
     muster.serve(with_steps("a"))
     # The server ignores the case of a capability, so the check must too.
     muster.client.submit("Job")
-    assert [task["reason"] for task in muster.check(with_steps("b", "a"))] == ["new_step"]
-    assert [task["verdict"] for task in muster.check(with_steps("b", "a"), added={"b": 0})] == ["ok"]
+    assert [task["verdict"] for task in muster.check(with_steps("b", "a"))] == ["diverges"]
+    assert [task["reason"] for task in muster.check(with_steps("a", "b"))] == ["new_step"]
+    assert [task["verdict"] for task in muster.check(with_steps("a", "b"), added={"b": 0})] == ["ok"]
 
 
 def test_a_receive_that_asyncio_has_timed_out_takes_no_event_in_a_replay(muster):

@@ -44,9 +44,6 @@ export class Steering {
 }
 
 async function takeUnread(attempt: Attempt, check: Check | undefined): Promise<string> {
-  // Take no messages while the handler is replaying an earlier attempt. The next model response then comes from a
-  // record, so no model would see the messages. This case arises if steering was enabled after the task began.
-  if (attempt.scope().path.some((scope) => scope.isReplaying)) return "";
   // `attempt.messageIds` holds the ids of the messages that the task has already read.
   const unread = (await readSteering(attempt)).filter(({ id }) => !attempt.messageIds.has(id));
   for (const { id } of unread) attempt.messageIds.add(id);

@@ -34,11 +34,6 @@ def joined_text(parts: list[MessagePart]) -> str:
 
 async def take_steering(attempt: Attempt, option: SteeringOption) -> str:
     """Runs as the steering step. Returns the text of the new messages, which is empty if there are none."""
-    # A replay normally skips this step, because the step has a record. It has none if steering was enabled
-    # after the task began, so the step can run during a replay. Take no messages in that case. The next model
-    # request may already have a recorded response and not be sent again, so the model would never see them.
-    if any(scope.is_replaying for scope in attempt.scope().path):
-        return ""
     parts = await reserve_messages(attempt)
     # A message that the check refuses stays unread.
     for part in parts:
