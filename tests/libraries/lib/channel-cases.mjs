@@ -3,6 +3,7 @@
 import assert from "node:assert/strict";
 import { once } from "node:events";
 import { createServer } from "node:http";
+import { json } from "node:stream/consumers";
 import { Proxy } from "../../harness/proxy.mjs";
 import { App } from "../../harness/realtime.mjs";
 import { until } from "../../harness/server.mjs";
@@ -245,31 +246,18 @@ export const CHANNEL_CASES = {
     );
   },
 
-  async "a client does not repeat a direct message whose response was lost"(market) {
-    const { member } = await boundMember(market);
-    const proxy = await Proxy.before(market.server);
-    market.t.after(() => proxy.end());
-    proxy.passes = (data) => {
-      if (data.includes("/api/v1/version")) return true;
-      proxy.passes = () => true;
-      setImmediate(() => proxy.cut());
-      return false;
-    };
-
-    const { lines } = await member.start([["send_to_peer", "page", "hello"]], { MUSTER_URL: proxy.url }).succeeds();
-    assert.match(lines[0].result.error, /may or may not have arrived/);
-  },
-
-  async "a client sends a message again only after an error that proves that it has not arrived"(market) {
+  async "after a temporary error, a client sends a message again with the same key"(market) {
+    const keys = [];
     const errors = [
       [429, "a_future_limit"],
       [503, "draining"],
       [503, "backend_error"],
     ];
-    const server = createServer((request, response) => {
+    const server = createServer(async (request, response) => {
       if (request.url === "/api/v1/version") return response.end('{"data": {"version": "0.3.0"}}');
       const [status, error] = errors.shift() ?? [400, "repeated"];
-      request.resume().on("end", () => response.writeHead(status).end(JSON.stringify({ error, message: error })));
+      keys.push((await json(request)).idempotencyKey);
+      response.writeHead(status).end(JSON.stringify({ error, message: error }));
     });
     await once(server.listen(0, "127.0.0.1"), "listening");
     market.t.after(() => server.close());
@@ -277,6 +265,7 @@ export const CHANNEL_CASES = {
     const member = await market.member();
     const env = { MUSTER_URL: `http://127.0.0.1:${server.address().port}` };
     const { lines } = await member.start([["send_to_peer", "page", "hello"]], env).succeeds();
-    assert.match(lines[0].result.error, /may or may not have arrived.*backend_error/);
+    assert.match(lines[0].result.error, /repeated/);
+    assert.deepEqual([keys.length, new Set(keys).size, typeof keys[0]], [4, 1, "string"]);
   },
 };
