@@ -42,7 +42,10 @@ async function assertStopped(task, code) {
 async function parkedBeforeDeploy(project, scripts, fields) {
   const old = await project.worker(ONE_SLOT);
   const tasks = await Promise.all(scripts.map((script) => project.submit([...script, WAIT, noting("after")], fields)));
-  for (const task of tasks) await project.parked(task);
+  for (const task of tasks) {
+    await until("it waits for the event", async () => (await project.record(task)).waiting_for?.includes("event"));
+    await project.parked(task);
+  }
   await old.kill("SIGTERM");
   for (const task of tasks) await task.notify("go");
   return tasks;
@@ -306,6 +309,23 @@ export const HOLD_CASES = {
     await Promise.all(tasks.map((task) => task.result()));
     assert.deepEqual(project.notes(...tasks).sort(), [...tasks.map(() => "after"), "charge"]);
     assert.equal((await project.children(tasks[0])).length, 1);
+  },
+
+  async "other text before a question inside a finished step or race holds the task"(projects) {
+    const project = await projects.fresh();
+    const draft = ["writeWith", "draft", "release"];
+    const approve = ["approve", "Send?", "send", 1];
+    const tasks = await parkedBeforeDeploy(project, [
+      [draft, step("ask", step("inner", approve))],
+      [draft, ["race", ["answer", [approve]], ["late", [["sleep", 600_000]]]]],
+    ]);
+
+    const deployed = await project.worker(NEW_RELEASE);
+    const holds = await Promise.all(tasks.map(holdOf));
+    assert.deepEqual([holds.map(({ step }) => step), project.notes(...tasks)], [["ask", "answer"], []]);
+
+    await rollBack(project, deployed);
+    await Promise.all(tasks.map((task) => task.result()));
   },
 
   async "a deploy that raises before the recorded steps holds its tasks, unless the error is fatal"(projects) {

@@ -395,6 +395,8 @@ class Attempt:
                 await going_on.check_new_operation(self, scope, scope.key, operation.kind, operation.label)
             if operation.kind in ("question", "approval"):
                 await going_on.before_question(self, scope)
+            elif is_finished(record := replay.records.get(scope.key)):
+                replay.written.check_seen(scope, record)
             if not is_finished(replay.records.get(scope.key)):
                 await going_on.restart_outdated_stream(self, scope)
             has_ended_before = scope.order is not None

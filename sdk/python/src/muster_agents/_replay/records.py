@@ -77,7 +77,7 @@ class RecordState(TypedDict, total=False):
     idempotency_key: str
     reverses_nothing: bool  # The step may run between a failure and its next try.
     optional: bool  # The step ran just before its try failed, and a replay need not reach it.
-    written: str  # For a question, the digest of the output that its enclosing scopes wrote before it.
+    written: str  # For a question or a step around one, the digest of the output before it.
     defaults: list[tuple[list[str | int], Any]]  # In the first record, the typed input's defaults by path.
     is_stream_outdated: bool  # In the handler's record: the next attempt must restart the whole stream.
     cancelled_after: float  # The seconds after which the operation was cancelled from outside.

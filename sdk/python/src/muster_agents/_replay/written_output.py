@@ -5,7 +5,8 @@ something else by then, the stream is *outdated*. The next attempt makes readers
 it again.
 
 A person may have answered a question because of the output before it. So a question's record has a digest
-too, and a replay that differs from it stops.
+too, and a replay that differs from it stops. A replay does not enter a finished step, so the steps around the
+question have such digests as well.
 """
 
 from collections.abc import Sequence
@@ -22,12 +23,23 @@ from .text_digest import TextDigest
 _STREAM_FIELDS = ("final", "relayed", "relayed_text", "restart", "has_invalid_text")
 
 
-def _other_output(question: str) -> ReplayDiverged:
+def _other_output(name: str) -> ReplayDiverged:
     return ReplayDiverged(
-        f"the output before the question {question!r} differs from what the person saw. If the output can vary, as "
+        f"the output before {name!r} differs from what the person who was asked saw. If the output can vary, as "
         "a model's response does, produce it in a step of its own",
-        question,
+        name,
     )
+
+
+def _written_before(scope: Scope) -> str:
+    return digest([outer.written_digest for outer in scope.path[:-1]])
+
+
+def _cover_path(scope: Scope) -> None:
+    """Stores the digests for a question and the steps around it. A replay enters a race, so a race needs none."""
+    for outer in scope.path[1:]:
+        if outer.operation.kind != "race":
+            outer.state["written"] = _written_before(outer)
 
 
 class WrittenOutput:
@@ -96,19 +108,24 @@ class WrittenOutput:
 
         Fails if the question was asked after other output, or if the restart would repeat a step around the question.
         """
-        enclosing = scope.path[:-1]
-        written = digest([outer.written_digest for outer in enclosing])
         if record.get("status") in ("waiting", "completed", "caught"):
-            if state_of(record).get("written", written) != written:
-                raise _other_output(record["name"])
+            self.check_seen(scope, record)
             return False
 
+        enclosing = scope.path[:-1]
         for outer in enclosing:
             self.settle_mark(outer)
         if self.has_unseen_output and not unrepeatable_steps.isdisjoint(enclosing):
             raise _other_output(scope.operation.label)
-        scope.state["written"] = written
+        _cover_path(scope)
         return self.has_unseen_output
+
+    def check_seen(self, scope: Scope, record: Record) -> None:
+        """Fails if the recorded question, or one inside the recorded step, was asked after other output."""
+        if seen := state_of(record).get("written"):
+            if seen != _written_before(scope):
+                raise _other_output(record["name"])
+            _cover_path(scope)
 
     def mark_outdated(self) -> None:
         if not self.is_outdated:

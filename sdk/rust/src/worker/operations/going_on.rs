@@ -42,25 +42,29 @@ pub async fn before_operation(attempt: &Attempt, key: &str) -> Result {
         check_new_record(attempt, key, key, &name).await?;
     }
 
-    if attempt
-        .state
-        .lock()
-        .replay
-        .scope(key)
-        .identity
-        .is_question()
-    {
-        let checked = attempt.state.lock().replay.check_question(key);
-        let needs_replay = checked.map_err(|error| attempt.fail_with(error))?;
-        if needs_replay {
-            return attempt.wait_for_replay(key).await;
-        }
+    let checked = check_output(&mut attempt.state.lock().replay, key);
+    let needs_replay = checked.map_err(|error| attempt.fail_with(error))?;
+    if needs_replay {
+        return attempt.wait_for_replay(key).await;
     }
 
     let going_on = attempt.state.lock().replay.going_on_with_work(key);
     attempt.go_on(key, going_on).await?;
     attempt.state.lock().replay.scope_mut(key).is_held = false;
     Ok(())
+}
+
+/// Compares the output before the operation with what a person saw. Returns true if the operation
+/// must wait for a replay.
+fn check_output(replay: &mut Replay, key: &str) -> Result<bool> {
+    if replay.scope(key).identity.is_question() {
+        return replay.check_question(key);
+    }
+    let record = replay.records.get(key);
+    if record.is_some_and(|record| record.status.is_finished()) {
+        replay.check_seen(key)?;
+    }
+    Ok(false)
 }
 
 /// Stops the task if a new record would show that the replay has left the recorded path. The

@@ -132,7 +132,7 @@ pub struct RecordState {
     /// Whether the step ran just before its try failed, so that a replay need not reach it.
     #[serde(rename = "optional", skip_serializing_if = "is_default")]
     pub is_optional: bool,
-    /// For a question, the digest of the output that its enclosing scopes wrote before it.
+    /// For a question or a step around one, the digest of the output before it.
     #[serde(skip_serializing_if = "is_default")]
     pub written: Option<String>,
     /// In the first record, the defaults of a typed input. This field is only read.

@@ -375,6 +375,7 @@ export class Attempt {
       if (checking) await checking;
       const isQuestion = operation.kind === "question" || operation.kind === "approval";
       const needsReplay = isQuestion && replay.written.checkQuestion(scope, record, replay.unrepeatableSteps);
+      if (!isQuestion && isFinished(record)) replay.written.checkSeen(scope, record);
       if (replay.mayRestart && !isFinished(record) && !this.isCheck) await this.#waitForParking(scope);
       // The worker keeps the task for a step of another branch, and drops it once that step has ended.
       if (needsReplay) await this.wait(scope, {}, () => false);

@@ -4,7 +4,8 @@
 // then, the stream is *outdated*. The next attempt makes readers discard all output, and sends it again.
 //
 // A person may have answered a question because of the output before it. So a question's record has a digest too, and a
-// replay that differs from it stops.
+// replay that differs from it stops. A replay does not enter a finished step, so the steps around the question have
+// such digests as well.
 
 import { ReplayDiverged } from "../errors.js";
 import { digest, TextDigest } from "./digests.js";
@@ -20,12 +21,21 @@ function contentOf(output: Output): string {
   return output.type === "data" && output.transient ? "" : JSON.stringify(output);
 }
 
-function otherOutput(question: string): ReplayDiverged {
+function otherOutput(name: string): ReplayDiverged {
   return new ReplayDiverged(
-    `the output before the question '${question}' differs from what the person saw. If the output can vary, as a ` +
+    `the output before '${name}' differs from what the person who was asked saw. If the output can vary, as a ` +
       "model's response does, produce it in a step of its own",
-    question,
+    name,
   );
+}
+
+const writtenBefore = ({ path }: Scope): string => digest(path.slice(0, -1).map(({ writtenDigest }) => writtenDigest));
+
+/** Stores the digests for a question and the steps around it. A replay enters a race, so a race needs none. */
+function coverPath({ path }: Scope): void {
+  for (const outer of path.slice(1)) {
+    if (outer.operation.kind !== "race") outer.state.written = writtenBefore(outer);
+  }
 }
 
 export class WrittenOutput {
@@ -85,18 +95,24 @@ export class WrittenOutput {
    * Throws if the question was asked after other output, or if the restart would repeat a step around the question.
    */
   checkQuestion(scope: Scope, record: StepRecord | undefined, unrepeatableSteps: Set<Scope>): boolean {
-    const enclosing = scope.path.slice(0, -1);
-    const written = digest(enclosing.map(({ writtenDigest }) => writtenDigest));
     if (record?.status === "waiting" || isFinished(record)) {
-      if ((record.state?.written ?? written) !== written) throw otherOutput(record.name);
+      this.checkSeen(scope, record);
       return false;
     }
 
+    const enclosing = scope.path.slice(0, -1);
     for (const outer of enclosing) this.settleMark(outer);
     if (this.#hasUnseenOutput && enclosing.some((outer) => unrepeatableSteps.has(outer)))
       throw otherOutput(scope.label);
-    scope.state.written = written;
+    coverPath(scope);
     return this.#hasUnseenOutput;
+  }
+
+  /** Throws if the recorded question, or one inside the recorded step, was asked after other output. */
+  checkSeen(scope: Scope, { name, state }: StepRecord): void {
+    if (!state?.written) return;
+    if (state.written !== writtenBefore(scope)) throw otherOutput(name);
+    coverPath(scope);
   }
 
   markOutdated(): void {

@@ -176,6 +176,7 @@ impl Replay {
 
         (scope.is_restored || has_no_path)
             && !scope.identity.is_question()
+            && scope.written_before_question.is_none()
             && parent.caught_failures.is_empty()
             && self.partial_outputs.is_empty()
             && !self.is_stream_outdated()

@@ -5,7 +5,8 @@
 //! output, and sends it again.
 //!
 //! A person may have answered a question because of the output before it. So a question's record
-//! has a digest too, and a replay that differs from it stops.
+//! has a digest too, and a replay that differs from it stops. A replay does not enter a finished
+//! step, so the steps around the question have such digests as well.
 
 use std::mem::take;
 
@@ -108,31 +109,54 @@ impl Replay {
     ///
     /// Fails if the question was asked after other output, or if a replay would repeat a step.
     pub fn check_question(&mut self, key: &str) -> Result<bool> {
-        let mut enclosing = self.scope(key).path.clone();
-        enclosing.pop();
-        let digests = enclosing
-            .iter()
-            .map(|outer| self.scope_mut(outer).written_digest());
-        let written = digest(json!(digests.collect::<Vec<_>>()));
-
-        let was_asked = |record: &&Record| {
-            record.status.is_finished() || record.status == RecordStatus::Waiting
-        };
-        if let Some(record) = self.records.get(key).filter(was_asked) {
-            return match &record.state.written {
-                Some(seen) if *seen != written => Err(other_output(&record.name)),
-                _ => Ok(false),
-            };
+        let was_asked =
+            |record: &Record| record.status.is_finished() || record.status == RecordStatus::Waiting;
+        if self.records.get(key).is_some_and(was_asked) {
+            return self.check_seen(key).map(|()| false);
         }
 
+        let mut enclosing = self.scope(key).path.clone();
+        enclosing.pop();
         for outer in &enclosing {
             self.settle_mark(outer);
         }
         if self.has_unseen_output && self.unrepeatable_step_around(key).is_some() {
             return Err(other_output(&self.scope(key).identity.label));
         }
-        self.scope_mut(key).written_before_question = Some(written);
+        self.cover_path(key);
         Ok(self.has_unseen_output)
+    }
+
+    /// Fails if the recorded question `key`, or one inside the recorded step `key`, was asked after
+    /// other output.
+    pub fn check_seen(&mut self, key: &str) -> Result {
+        let Some(seen) = self.scope(key).written_before_question.clone() else {
+            return Ok(());
+        };
+        if seen != self.written_before(key) {
+            return Err(other_output(&self.scope(key).identity.label));
+        }
+        self.cover_path(key);
+        Ok(())
+    }
+
+    /// Stores the digests for a question and the steps around it. A replay enters a race, so a race
+    /// needs none.
+    fn cover_path(&mut self, key: &str) {
+        for outer in self.scope(key).path.clone().iter().skip(1) {
+            if self.scope(outer).identity.kind != RecordKind::Race {
+                self.scope_mut(outer).written_before_question = Some(self.written_before(outer));
+            }
+        }
+    }
+
+    fn written_before(&mut self, key: &str) -> String {
+        let mut enclosing = self.scope(key).path.clone();
+        enclosing.pop();
+        let digests = enclosing
+            .iter()
+            .map(|outer| self.scope_mut(outer).written_digest());
+        digest(json!(digests.collect::<Vec<_>>()))
     }
 
     /// Makes readers discard all output. The replay then sends the output again, as a retry does.
@@ -157,10 +181,10 @@ impl Replay {
     }
 }
 
-fn other_output(question: &str) -> Error {
+fn other_output(name: &str) -> Error {
     let message = format!(
-        "the output before the question '{question}' differs from what the person saw. If the output can \
-         vary, as a model's response does, produce it in a step of its own"
+        "the output before '{name}' differs from what the person who was asked saw. If the output \
+         can vary, as a model's response does, produce it in a step of its own"
     );
-    Error::diverged(Some(question), message)
+    Error::diverged(Some(name), message)
 }
