@@ -65,28 +65,45 @@ def _has_child(record: Record) -> bool:
     return record["status"] != "withdrawn" and "rejected" not in state_of(record)
 
 
+def _precedes_every_failure(record: Record, rerun_names: set[str], stored: Records) -> bool:
+    """Returns whether the record would have stopped the task with `step_after_failure`, had it followed a failure."""
+    return (
+        stored.format_of(record["key"]) >= 2
+        and record["kind"] in ("step", "call")
+        and record["status"] == "completed"
+        and not state_of(record).get("reverses_nothing")
+        and record["name"] not in rerun_names
+    )
+
+
 def _expected_records(records: Sequence[Record], stored: Records) -> Iterator[Record]:
     """Yields the records that a replay of unchanged code is certain to reach.
 
-    An operation that runs again may end differently. Whatever began before its new outcome belongs to an
-    earlier try, for example to an `except` block. The same holds after an operation that a retry has dropped.
+    An operation that runs again may end differently. Whatever began between its failure and its new outcome belongs
+    to an earlier try, for example to an `except` block. The same holds after an operation that a retry has dropped.
     """
+    # The `began` of the first operation that runs again, and the `order` of the last new outcome.
+    rerun_began = 0
     horizon: float = 0
+    rerun_names: set[str] = set()
     for record in records:
+        began = record.get("began", 0)
+        is_parallel = began == rerun_began or _precedes_every_failure(record, rerun_names, stored)
         follows_gap = not record.get("attempt") and record["number"] > stored.first_gap
         # A cleanup ran between catching an error and raising it again. The next try may not get that error.
         follows_error = record.get("cleanup") or state_of(record).get("optional")
-        is_current = record.get("began", 0) >= horizon and not follows_gap and not follows_error
+        is_current = (began >= horizon or is_parallel) and not follows_gap and not follows_error
         runs_again = record["status"] in ("failed", "pending")
         # Changed code may replace a failed step, unless that would repeat the work inside it.
         has_work = runs_again and stored.has_completed_work(record["key"])
         if is_current and (is_finished(record) or is_open(record) or has_work):
             yield record
 
-        if runs_again:
-            horizon = math.inf
-        elif record.get("tries", 1) > 1:
-            horizon = max(horizon, record.get("order", math.inf))
+        if runs_again or record.get("tries", 1) > 1:
+            if began >= horizon:
+                rerun_began = began
+            horizon = math.inf if runs_again else max(horizon, record.get("order", math.inf))
+            rerun_names.add(record["name"])
 
 
 class RecordedPath:

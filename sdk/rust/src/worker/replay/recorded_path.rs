@@ -79,15 +79,21 @@ impl RecordedPath {
                 && !belongs_to_try(record)
         };
 
-        // An operation that runs again may end differently. Whatever began before its new outcome
-        // belongs to an earlier try, for example to code that handled the failure.
+        // An operation that runs again may end differently. Whatever began between its failure and
+        // its new outcome belongs to an earlier try. These are the `began` of the first such
+        // operation, and the `order` of the last new outcome.
+        let mut rerun_began = 0;
         let mut horizon = 0;
+        let mut rerun_names = HashSet::new();
         let mut previous_order = 0;
         for record in records.inside(scope).filter(is_on_path) {
             let follows_gap =
                 record.attempt == 0 && records.first_gap.is_some_and(|gap| record.number > gap);
             let follows_error = record.cleanup || record.state.is_optional;
-            let is_current = record.began >= horizon && !follows_gap && !follows_error;
+            let is_parallel = record.began == rerun_began
+                || precedes_every_failure(record, &rerun_names, records);
+            let is_current =
+                (record.began >= horizon || is_parallel) && !follows_gap && !follows_error;
             let runs_again = matches!(record.status, RecordStatus::Failed | RecordStatus::Pending);
             // Changed code may replace a failed step, unless that would repeat the work inside it.
             let has_work = runs_again && records.has_completed_work(&record.key);
@@ -101,10 +107,16 @@ impl RecordedPath {
             let order = record.order.unwrap_or(u32::MAX);
             path.has_overlapped |= record.began < previous_order;
             previous_order = order;
-            if runs_again {
-                horizon = u32::MAX;
-            } else if record.tries > 1 {
-                horizon = horizon.max(order);
+            if runs_again || record.tries > 1 {
+                if record.began >= horizon {
+                    rerun_began = record.began;
+                }
+                horizon = if runs_again {
+                    u32::MAX
+                } else {
+                    horizon.max(order)
+                };
+                rerun_names.insert(record.name.as_str());
             }
         }
 
@@ -225,6 +237,16 @@ impl RecordedPath {
     pub fn skipped_effects(&self) -> Vec<String> {
         self.unreached_effects.values().cloned().collect()
     }
+}
+
+/// Returns whether the record would have stopped the task with `step_after_failure`, had it followed
+/// a failure.
+fn precedes_every_failure(record: &Record, rerun_names: &HashSet<&str>, records: &Records) -> bool {
+    records.old_format(&record.key).is_none()
+        && matches!(record.kind, RecordKind::Step | RecordKind::Call)
+        && record.status == RecordStatus::Completed
+        && !record.state.reverses_nothing
+        && !rerun_names.contains(record.name.as_str())
 }
 
 /// Returns whether the record of a call, or of a step that starts a child, may stand for a child.

@@ -48,6 +48,13 @@ function namesChild({ kind, status, state }: StepRecord): boolean {
   return kind === "call" && status !== "withdrawn" && !state?.rejected;
 }
 
+/** Whether the record would have stopped the task with `step_after_failure`, had it followed a failure. */
+function precedesEveryFailure(record: StepRecord, rerunNames: Set<string>, records: Records): boolean {
+  const { key, name, status, state } = record;
+  const mayReverseWork = isWork(record) && status === "completed" && !state?.reverses_nothing;
+  return records.formatAt(key) >= 2 && mayReverseWork && !rerunNames.has(name);
+}
+
 function divergence({ name, number, error }: StepRecord): ReplayDiverged {
   const type = isFields(error) && typeof error.type === "string" ? error.type : "an error";
   return new ReplayDiverged(
@@ -91,22 +98,29 @@ export class RecordedPath {
         state?.is_parallel || (index > 0 && began < (siblings[index - 1]?.order ?? Infinity)),
     );
 
-    // An operation that began before the `horizon` belongs to an earlier try of a step that has since run again.
+    // An operation that runs again may end differently. Whatever began between its failure and its new outcome belongs
+    // to an earlier try. These are the `began` of the first such operation, and the `order` of the last new outcome.
+    let rerunBegan = 0;
     let horizon = 0;
+    const rerunNames = new Set<string>();
     for (const record of siblings) {
       const { key, status, state, cleanup, began = 0, attempt, number, tries = 1, order = Infinity } = record;
       const belongsToOneTry = NESTED_CLEANUP_KEY.test(key);
       const mayFollowError = cleanup || state?.optional;
       // A retry drops records, and the copies above such a gap may never be reached.
       const followsGap = attempt === 0 && number > records.firstGap;
-      const isCurrent = began >= horizon && !mayFollowError && !followsGap;
+      const isParallel = began === rerunBegan || precedesEveryFailure(record, rerunNames, records);
+      const isCurrent = (began >= horizon || isParallel) && !mayFollowError && !followsGap;
       const runsAgain = status === "failed" || status === "pending";
       // Changed code may replace a failed step, unless that would repeat the work inside it.
       const hasWork = runsAgain && records.hasCompletedWork(key);
       if (isCurrent && !belongsToOneTry && (isFinished(record) || isOpen(record) || hasWork)) this.#expect(record);
 
-      if (runsAgain) horizon = Infinity;
-      else if (tries > 1) horizon = Math.max(horizon, order);
+      if (runsAgain || tries > 1) {
+        if (began >= horizon) rerunBegan = began;
+        horizon = runsAgain ? Infinity : Math.max(horizon, order);
+        rerunNames.add(record.name);
+      }
 
       this.#recordedNames.add(pathNameOf(record));
       if (namesChild(record) && !belongsToOneTry) this.#addChild(record, records.lowestFormat < FORMAT);
