@@ -169,26 +169,24 @@ describe("a replay", { concurrency: true }, () => {
     assert.deepEqual(effect.log, ["charge"]);
   });
 
-  test("stops before a recorded step's work under another id, but lets a loop add an item", async () => {
-    async function replayWith(items) {
+  test("stops before a step with a new id, unless it is other work and the recorded steps overlapped", async () => {
+    async function replayWith(isParallel, newOrder) {
       const [model, effect] = [new TaskModel(), effects()];
       const end = await model.runTwice(async (task) => {
-        for (const [id, order] of task.attempt === 1 ? [[1, "a"]] : items) {
-          await task.step({ name: "pay", id }, effect(order), order);
-        }
+        const pay = (order, id = order) => task.step({ name: "pay", id }, effect(order), order);
+        if (task.attempt > 1) await pay(newOrder, "new");
+        if (isParallel) await Promise.all([pay("a"), pay("b")]);
+        else await pay("a");
         await park(task);
       });
       return [end.error?.details.warning, effect.log];
     }
 
-    assert.deepEqual(await replayWith([[2, "a"]]), ["step_not_replayed", ["a"]]);
-    assert.deepEqual(
-      await replayWith([
-        [2, "b"],
-        [1, "a"],
-      ]),
-      [undefined, ["a", "b"]],
-    );
+    const ends = await Promise.all([replayWith(false, "c"), replayWith(true, "c")]);
+    assert.deepEqual(ends, [
+      ["step_not_replayed", ["a"]],
+      [undefined, ["a", "b", "c"]],
+    ]);
   });
 
   test("stops if it skips the first of two children of one target", async () => {

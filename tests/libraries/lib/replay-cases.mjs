@@ -328,6 +328,22 @@ export const HOLD_CASES = {
     await Promise.all(tasks.map((task) => task.result()));
   },
 
+  async "a step with another id, or a reworded question, holds a sequential handler before it acts"(projects) {
+    const project = await projects.fresh();
+    const charge = (id) => [["stepWith", { name: "charge", id }, [["note", "charge"]]]];
+    const ask = (prompt) => [["ask", prompt, "yes", 1]];
+    const tasks = await parkedBeforeDeploy(project, [
+      [["byRelease", charge("1"), charge("order-1")]],
+      [["byRelease", ask("Pay?"), ask("Pay now?")], noting("charge")],
+    ]);
+
+    await project.worker(NEW_RELEASE);
+    await Promise.all(tasks.map(holdOf));
+    const { records } = await project.get(`/tasks/${tasks[1].id}/records`);
+    assert.deepEqual(project.notes(...tasks), ["charge", "charge"]);
+    assert.equal(records.filter(({ kind }) => kind === "question").length, 1);
+  },
+
   async "a deploy that raises before the recorded steps holds its tasks, unless the error is fatal"(projects) {
     const project = await projects.fresh();
     const inNewRelease = (instruction) => ["byRelease", [], [instruction]];

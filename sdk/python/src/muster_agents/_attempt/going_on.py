@@ -132,8 +132,8 @@ async def check_new_operation(attempt: "Attempt", scope: Scope, key: str, kind: 
     operation = scope.operation
 
     def may_be_other_item() -> bool:
-        """Returns whether the operation may belong to a loop that visits its items in another order."""
-        if not path.has_name(kind, name):
+        """Returns whether the operation may belong to parallel branches that take turns in another order."""
+        if not path.has_run_in_parallel(kind, name):
             return False
         if kind != "step":
             return True

@@ -120,12 +120,15 @@ class RecordedPath:
             and not record["key"].startswith(STARTED_PREFIX)
             and not (scope_key and _CLEANUP_KEY.match(record["key"], len(scope_key) + 1))
         ]
-        # Whether a recorded operation began before the previous one had ended.
-        self.has_overlapped = any(
-            later.get("began", 0) < earlier.get("order", math.inf) for earlier, later in pairwise(records)
-        )
+        # The kinds and names of the operations that ran at the same time as another one.
+        self._parallel_names = {
+            (record["kind"], record["name"])
+            for earlier, later in pairwise(records)
+            if later.get("began", 0) < earlier.get("order", math.inf)
+            for record in (earlier, later)
+        }
+        self.has_overlapped = bool(self._parallel_names)
         self._name_start = len(scope_key) + 1
-        self._names = {(record["kind"], record["name"]) for record in records}
         # The records that the try must still reach, by key.
         self._expected = {record["key"]: record for record in _expected_records(records, stored)}
         self._initially_expected = set(self._expected)
@@ -220,8 +223,8 @@ class RecordedPath:
         """Returns whether an unreached step has this name and these arguments."""
         return any(key in self._expected for key in self._steps_by_work.get((name, digest), ()))
 
-    def has_name(self, kind: str, name: str) -> bool:
-        return (kind, name) in self._names
+    def has_run_in_parallel(self, kind: str, name: str) -> bool:
+        return (kind, name) in self._parallel_names
 
     def _owes(self, copy: RaisedCopy, kind: str = "", name: str = "") -> bool:
         if copy.owed_next:

@@ -80,7 +80,7 @@ pub async fn check_new_record(
     while check(&attempt.state.lock().replay).is_err() {
         let (progress, is_parallel) = {
             let replay = &mut attempt.state.lock().replay;
-            let has_overlapped = replay.recorded_path(&parent).has_overlapped;
+            let has_overlapped = replay.recorded_path(&parent).has_overlapped();
             (
                 replay.progress,
                 has_overlapped || replay.scope(&parent).open > 1,

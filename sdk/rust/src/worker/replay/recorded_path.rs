@@ -43,11 +43,11 @@ struct ChildrenOfTarget {
 /// Records are identified by their numbers.
 #[derive(Default)]
 pub struct RecordedPath {
-    /// Whether a recorded operation began before the previous one had ended.
-    pub has_overlapped: bool,
+    has_records: bool,
     /// The offset in a record's key at which the operation's own name starts.
     name_start: usize,
-    names: HashSet<(RecordKind, String)>,
+    /// The kinds and names of the operations that ran at the same time as another one.
+    parallel_names: HashSet<(RecordKind, String)>,
     /// The records that a replay of unchanged code is certain to reach.
     expected: HashSet<u32>,
     /// The names of the expected steps and calls that the try has yet to reach, and that have or may
@@ -85,7 +85,7 @@ impl RecordedPath {
         let mut rerun_began = 0;
         let mut horizon = 0;
         let mut rerun_names = HashSet::new();
-        let mut previous_order = 0;
+        let mut previous: Option<&Record> = None;
         for record in records.inside(scope).filter(is_on_path) {
             let follows_gap =
                 record.attempt == 0 && records.first_gap.is_some_and(|gap| record.number > gap);
@@ -104,9 +104,14 @@ impl RecordedPath {
                 records.oldest_format.is_some(),
             );
 
+            if let Some(earlier) = previous.replace(record)
+                && earlier.order.is_none_or(|order| record.began < order)
+            {
+                let names = [earlier, record].map(|record| (record.kind, record.name.clone()));
+                path.parallel_names.extend(names);
+            }
+
             let order = record.order.unwrap_or(u32::MAX);
-            path.has_overlapped |= record.began < previous_order;
-            previous_order = order;
             if runs_again || record.tries > 1 {
                 if record.began >= horizon {
                     rerun_began = record.began;
@@ -124,7 +129,7 @@ impl RecordedPath {
     }
 
     fn add(&mut self, record: &Record, is_expected: bool, has_old_format: bool) {
-        self.names.insert((record.kind, record.name.clone()));
+        self.has_records = true;
         if is_expected {
             self.expected.insert(record.number);
             if matches!(record.kind, RecordKind::Step | RecordKind::Call)
@@ -148,7 +153,7 @@ impl RecordedPath {
 
     /// Returns true if the scope had no records, so that no operation can contradict them.
     pub fn is_empty(&self) -> bool {
-        self.names.is_empty()
+        !self.has_records
     }
 
     /// Counts an operation, and returns the value of `state.next` that identifies the operation.
@@ -226,8 +231,12 @@ impl RecordedPath {
             .is_some_and(|children| !children.unmatched.is_empty())
     }
 
-    pub fn has_name(&self, kind: RecordKind, name: &str) -> bool {
-        self.names.contains(&(kind, name.to_owned()))
+    pub fn has_overlapped(&self) -> bool {
+        !self.parallel_names.is_empty()
+    }
+
+    pub fn has_run_in_parallel(&self, kind: RecordKind, name: &str) -> bool {
+        self.parallel_names.contains(&(kind, name.to_owned()))
     }
 
     pub fn has_skipped(&self, record: &Record) -> bool {

@@ -66,8 +66,8 @@ function divergence({ name, number, error }: StepRecord): ReplayDiverged {
 }
 
 export class RecordedPath {
-  /** Whether any two siblings ran in parallel. */
-  readonly hasOverlap: boolean;
+  /** The names of the siblings that ran at the same time as another one. */
+  readonly #parallelNames = new Set<string>();
   readonly #expectedKeys = new Set<string>();
   /** The expected siblings that this try has not reached, by key. */
   readonly #unreached = new Map<string, StepRecord>();
@@ -79,7 +79,6 @@ export class RecordedPath {
   readonly #unreachedChildren = new Map<string, Set<string>>();
   /** In a task with old records, the children that are still expected, by their target prefix, newest first. */
   readonly #childrenInOrder = new Map<string, StepRecord[]>();
-  readonly #recordedNames = new Set<string>();
   /** The copies that still owe the operation which their record names in `state.next`, by that name. */
   readonly #copiesByNext = new Map<string, ThrownCopy[]>();
   #copiesOwingAll: ThrownCopy[] = [];
@@ -93,10 +92,12 @@ export class RecordedPath {
       .filter(
         ({ key, kind, left_behind }) => !left_behind && kind !== "message" && !key.startsWith(STARTED_CHILD_PREFIX),
       );
-    this.hasOverlap = siblings.some(
-      ({ began = 0, state }, index) =>
-        state?.is_parallel || (index > 0 && began < (siblings[index - 1]?.order ?? Infinity)),
-    );
+    for (const [index, later] of siblings.entries()) {
+      const earlier = siblings[index - 1];
+      const overlaps = earlier && (later.began ?? 0) < (earlier.order ?? Infinity);
+      if (overlaps) this.#parallelNames.add(pathNameOf(earlier));
+      if (overlaps || later.state?.is_parallel) this.#parallelNames.add(pathNameOf(later));
+    }
 
     // An operation that runs again may end differently. Whatever began between its failure and its new outcome belongs
     // to an earlier try. These are the `began` of the first such operation, and the `order` of the last new outcome.
@@ -122,10 +123,13 @@ export class RecordedPath {
         rerunNames.add(record.name);
       }
 
-      this.#recordedNames.add(pathNameOf(record));
       if (namesChild(record) && !belongsToOneTry) this.#addChild(record, records.lowestFormat < FORMAT);
     }
     for (const children of this.#childrenInOrder.values()) children.reverse();
+  }
+
+  get hasOverlap(): boolean {
+    return this.#parallelNames.size > 0;
   }
 
   get hasSkippedEffects(): boolean {
@@ -186,11 +190,13 @@ export class RecordedPath {
     return Boolean(this.#unreachedChildren.get(targetPrefix)?.size);
   }
 
-  /** Whether a new operation may belong to a loop that visits its items in another order. */
-  mayBeOtherItem(operation: Operation): boolean {
+  /** Whether a new operation belongs to this try alone, or perhaps to branches that take turns in another order. */
+  mayBeOtherItem(operation: Operation, key: string): boolean {
+    if (NESTED_CLEANUP_KEY.test(key)) return true;
+
     const { kind, recognition, digest = PARTIAL } = operation;
     const name = nameOnPath(operation);
-    if (!this.#recordedNames.has(name) || (kind === "step" && recognition === "step")) return false;
+    if (!this.#parallelNames.has(name) || (kind === "step" && recognition === "step")) return false;
     if (kind !== "step" || digest.startsWith(PARTIAL)) return true;
 
     // With the arguments of a recorded step, this is the same work under another id.

@@ -297,9 +297,9 @@ impl Replay {
             return Err(copy.divergence.clone());
         }
 
-        // The operation may belong to a loop that visits its items in another order. A step then
-        // needs an id.
-        let may_be_other_item = path.has_name(identity.kind, name)
+        // The operation may belong to parallel branches that take turns in another order. A step
+        // then needs an id.
+        let may_be_other_item = path.has_run_in_parallel(identity.kind, name)
             && (identity.kind != RecordKind::Step || identity.match_by == MatchBy::Position);
         if may_be_other_item {
             return Ok(());
