@@ -165,6 +165,15 @@ export const REPLAY_CASES = {
     assert.ok(call.seq < answered.seq, "readers get the approval's call before the answer");
   },
 
+  async "a branch that listens for messages lets another branch restart the stream"(projects) {
+    const project = await projects.withWorker(ONE_SLOT);
+    const restarting = ["catch", [step("bad", ["write", "Bad."], step("inner"), ["throw", "no"])], []];
+    const work = [restarting, step("good", ["write", "Good."])];
+    const task = await project.submit([["race", ["stop", [["message"]]], ["work", work]]]);
+    await until("it completes", async () => (await task.get()).status === "completed", 15_000);
+    assert.equal(await textOf(task), "Good.");
+  },
+
   async "a kept task takes back a failed step's text, although it is parked twice before it writes"(projects) {
     const project = await projects.withWorker(ONE_SLOT);
     const bad = ["catch", [step("bad", ["write", "Bad."], ["throw", "no"])], []];

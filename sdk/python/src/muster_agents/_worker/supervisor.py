@@ -252,12 +252,13 @@ def _awaits_backoff(attempt: Attempt) -> bool:
 def _only_listens_while_blocking(attempt: Attempt) -> bool:
     """Returns whether the task should leave the worker although it is listening for steering messages.
 
-    The task should leave if a child needs the slot or the worker is shutting down. However, the task stays
-    while it runs any other code. It also stays if the listener is inside a step, because parking would make
-    that step repeat its other work.
+    The task should leave if a child needs the slot, if the worker is shutting down, or if another branch needs a
+    new attempt. However, the task stays while it runs any other code. It also stays if the listener is inside a
+    step, because parking would make that step repeat its other work.
     """
     replay = attempt.replay
-    return (attempt.children.are_blocked or is_handing_over(attempt)) and all(
+    needs_new_attempt = bool(replay.listening) and any(wait.needs_new_attempt for wait in replay.waits)
+    return (attempt.children.are_blocked or is_handing_over(attempt) or needs_new_attempt) and all(
         scope.operation.kind != "step" and scope in replay.listening for scope in replay.working
     )
 

@@ -424,7 +424,6 @@ impl Supervisor<'_> {
             )
         });
 
-        let needs_parking = |wait: &Wait| wait.needs_new_claim() || matches!(wait, Wait::Replay);
         if blocks_child || waits.iter().any(needs_parking) {
             return;
         }
@@ -615,9 +614,13 @@ impl Supervisor<'_> {
     }
 }
 
+fn needs_parking(wait: &Wait) -> bool {
+    wait.needs_new_claim() || matches!(wait, Wait::Replay)
+}
+
 /// Returns whether the handler is doing nothing but waiting, so that the task could be parked. A
 /// handler that is listening for a user's messages counts as waiting only if a child needs this
-/// task's slot.
+/// task's slot, or if another branch needs the task to be parked.
 fn is_idle(state: &AttemptState) -> bool {
     let listeners = || state.outcomes.message_listeners.values();
     let replay = &state.replay;
@@ -632,10 +635,11 @@ fn is_idle(state: &AttemptState) -> bool {
     // `working` has the operations that are not waiting, and the task can be parked if there are
     // none. Two other cases also allow parking. In the first, all of these operations are held up
     // in a race until another branch retries a step. In the second, they all just listen for
-    // messages, and a child needs this task's slot.
+    // messages, and the task must leave its slot.
+    let must_leave = || state.blocks_child() || replay.waits().iter().any(needs_parking);
     let waits = replay.is_waiting()
         || (!replay.working.is_empty() && replay.working.iter().all(awaits_backoff))
-        || (state.blocks_child() && replay.working.iter().all(listens));
+        || (replay.working.iter().all(listens) && must_leave());
 
     // Do not park the task while it is fetching messages that a user sent to it, because a message
     // could then stay unread.
