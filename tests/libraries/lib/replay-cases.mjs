@@ -258,6 +258,15 @@ export const REPLAY_CASES = {
     assert.equal((await inStep.get()).error?.type, "replay_diverged");
   },
 
+  async "a step's next try may write other text before its question"(projects) {
+    const project = await projects.withWorker(ONE_SLOT);
+    const flaky = ["once", "draft", [["throw", "no"]]];
+    const body = [["writeWith", "draft", "time"], noting("save"), flaky, ["approve", "Send?", "send", 1]];
+    const task = await project.submit([["stepWith", { name: "tool", retries: 1, backoffMs: 1 }, body]]);
+    const [draft] = await task.result();
+    assert.deepEqual([await textOf(task), project.notes(task)], [`${draft} `, ["save"]]);
+  },
+
   async "an approval does not cover text that differs from what the person saw"(projects) {
     const project = await projects.withWorker(ONE_SLOT);
     const task = await project.submit([["writeWith", "draft", "time"], ["approve", "Send?", "send"], noting("mail")]);

@@ -390,6 +390,7 @@ class StepRun:
         until = replay.now() + delay_ms
         if not isinstance(error, RetryLater):
             scope.state["failures"] = failures + 1
+            needs_new_attempt |= replay.written.restart_before_next_try(scope, replay.unrepeatable_steps)
 
         state = {"until": until}
         if scope.race_operation:

@@ -15,7 +15,7 @@ from typing import Any, cast
 from .._shared.errors import ReplayDiverged
 from .._shared.parts import Part
 from .._shared.values import digest
-from .records import ROOT_KEY, Record, Records, RecordState, state_of
+from .records import ROOT_KEY, Record, Records, RecordState, is_finished, state_of
 from .scope import Scope
 from .text_digest import TextDigest
 
@@ -126,6 +126,24 @@ class WrittenOutput:
             if seen != _written_before(scope):
                 raise _other_output(record["name"])
             _cover_path(scope)
+
+    def restart_before_next_try(self, step: Scope, unrepeatable_steps: set[Scope]) -> bool:
+        """Outdates the stream if a failed try has left permanent output. Returns whether it has done so.
+
+        The next try may write something else. Once that try has begun, a restart would repeat its work, so the try
+        could ask no question.
+        """
+        records = self._records
+        has_output = any(
+            f"{key}/".startswith(f"{step.key}/")
+            and not is_finished(records.get(key))
+            and records.written_before.get(mark)
+            for key, mark in records.marks.items()
+        )
+        if not has_output or not unrepeatable_steps.isdisjoint(step.path):
+            return False
+        self.mark_outdated()
+        return True
 
     def mark_outdated(self) -> None:
         if not self.is_outdated:

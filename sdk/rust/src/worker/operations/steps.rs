@@ -519,8 +519,11 @@ impl Step {
         // Output that the failed try has already streamed must be discarded before the next try.
         // Readers do so only when the task gets a new claim.
         let needs_new_claim = attempt.change(|state| {
-            let needs_new_claim = state.replay.restart(key);
-            state.replay.scope_mut(key).failures += u32::from(!error.is_retry_later());
+            let mut needs_new_claim = state.replay.restart(key);
+            if !error.is_retry_later() {
+                state.replay.scope_mut(key).failures += 1;
+                needs_new_claim |= state.replay.restart_before_next_try(key);
+            }
             let at = state
                 .replay
                 .races

@@ -474,12 +474,14 @@ export async function retryOrThrow(attempt: Attempt, scope: Scope, error: unknow
 
   const until = replay.now() + Math.round(delayMs);
   if (!(error instanceof RetryLater)) scope.state.failures = failures + 1;
+  const restartsStream =
+    !(error instanceof RetryLater) && replay.written.restartBeforeNextTry(scope, replay.unrepeatableSteps);
   const state = { until, ...(scope.participant && { at: scope.participant.position(until).time }) };
   replay.record(scope, { status: "waiting", error: errorToJson(error), state });
   await attempt.save(scope);
 
   if (!(error instanceof RetryLater && isStalled(attempt))) await extendDeadline(attempt, delayMs);
-  await backOff(attempt, scope, until, hasUnfinished);
+  await backOff(attempt, scope, until, hasUnfinished || restartsStream);
 }
 
 async function backOff(attempt: Attempt, scope: Scope, until: number, needsNewAttempt: boolean): Promise<void> {

@@ -115,6 +115,20 @@ export class WrittenOutput {
     coverPath(scope);
   }
 
+  /**
+   * Outdates the stream if a failed try has left final output, and returns whether it has done so. The next try may
+   * write something else. Once that try has begun, a restart would repeat its work, so the try could ask no question.
+   */
+  restartBeforeNextTry(step: Scope, unrepeatableSteps: Set<Scope>): boolean {
+    const records = this.#records;
+    const leavesOutput = ([key, mark]: [string, string]): unknown =>
+      `${key}/`.startsWith(`${step.key}/`) && !isFinished(records.get(key)) && records.writtenBefore.get(mark);
+    if (!records.marks.entries().some(leavesOutput)) return false;
+    if (step.path.some((outer) => unrepeatableSteps.has(outer))) return false;
+    this.markOutdated();
+    return true;
+  }
+
   markOutdated(): void {
     if (!this.isOutdated) this.#putHandlerRecord(true);
   }

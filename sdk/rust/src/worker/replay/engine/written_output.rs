@@ -159,6 +159,27 @@ impl Replay {
         digest(json!(digests.collect::<Vec<_>>()))
     }
 
+    /// Outdates the stream if a failed try of the step has left final output, and returns whether it
+    /// has done so. The next try may write something else. Once that try has begun, a restart would
+    /// repeat its work, so the try could ask no question.
+    pub fn restart_before_next_try(&mut self, step: &str) -> bool {
+        let prefix = format!("{step}/");
+        let leaves_output = |key: &String| {
+            let record = self.records.get(key);
+            (key == step || key.starts_with(&prefix))
+                && !record.is_some_and(|record| record.status.is_finished())
+                && self
+                    .digest_at_mark(key)
+                    .is_some_and(|digest| !digest.is_empty())
+        };
+        let restarts = self.records.marks.keys().any(leaves_output)
+            && self.unrepeatable_step_around(step).is_none();
+        if restarts {
+            self.mark_stream_outdated();
+        }
+        restarts
+    }
+
     /// Makes readers discard all output. The replay then sends the output again, as a retry does.
     pub(super) fn restart_stream(&mut self) {
         let marked_scopes = take(&mut self.records.marks).into_keys().collect();
