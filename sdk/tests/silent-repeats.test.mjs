@@ -46,7 +46,7 @@ test("a function that does not return stops the task, unless it has taken its ke
 
 test("a step's key is the same after its record is lost", async () => {
   const keyOf = async (id, name) =>
-    (await new TaskModel({ id }).run((task) => task.step(name, task.idempotencyKey))).output;
+    (await new TaskModel({ id }).run((task) => task.step(name, () => task.idempotencyKey(), Math.random()))).output;
   const keys = [await keyOf("a", "pay"), await keyOf("a", "pay"), await keyOf("b", "pay"), await keyOf("a", "ship")];
   assert.deepEqual(
     keys.map((key) => keys.indexOf(key)),

@@ -145,8 +145,11 @@ class SilentRepeats(HandlerTest):
                 )
 
     async def test_a_steps_key_is_the_same_after_its_record_is_lost(self):
+        async def key_of(task, _changing_argument):
+            return await task.idempotency_key()
+
         async def order(task):
-            self.effects.append(await task.step("charge", task.idempotency_key))
+            self.effects.append(await task.step("charge", key_of, task, uuid.uuid4().hex))
 
         for seed in ("first", "first", "second"):
             await StoredTask(seed).attempt(order)

@@ -462,7 +462,9 @@ def derive_key(attempt: Attempt, *names: str) -> str:
 
 async def _stored_key(attempt: Attempt, scope: Scope) -> str:
     if "idempotency_key" not in scope.state:
-        scope.state["idempotency_key"] = derive_key(attempt, scope.key, scope.operation.digest or "")
+        # If the records are lost, an unordered step may get the record key of another.
+        arguments = scope.operation.digest if scope.matcher and scope.matcher.is_unordered else None
+        scope.state["idempotency_key"] = derive_key(attempt, scope.key, arguments or "")
         attempt.replay.record(scope, {"status": "running"})
     await attempt.flush()
     attempt.raise_if_ended(scope)

@@ -33,7 +33,7 @@ class RecordMatcher:
         self._stem = stem
         # Whether a replay may start these operations in a different order. This becomes true if one of them
         # begins at an unpredictable moment, such as after a download, while another is still running.
-        self._is_unordered = any(state_of(record).get("unordered") for record in recorded)
+        self.is_unordered = any(state_of(record).get("unordered") for record in recorded)
         # Whether an operation has used a record at a different position, because that record had the same
         # digest (hash of the arguments).
         self._is_reordered = False
@@ -79,14 +79,14 @@ class RecordMatcher:
 
         Until the matcher knows, such a step must wait to see which other steps begin.
         """
-        return self._is_unordered or self._is_reordered or self._has_ignored_digest
+        return self.is_unordered or self._is_reordered or self._has_ignored_digest
 
     def begin(self, has_fixed_start: bool, digest: str | None = None) -> int:
         """Counts a new operation and returns its position, starting at 1.
 
         `has_fixed_start` is true if the operation begins right after another operation began or ended.
         """
-        self._is_unordered |= self._open_count > 0 and not has_fixed_start
+        self.is_unordered |= self._open_count > 0 and not has_fixed_start
         self._is_sequential &= self._open_count == 0 and has_fixed_start
         self._open_count += 1
         if digest:
@@ -100,7 +100,7 @@ class RecordMatcher:
     def state(self, digest: str) -> RecordState:
         """Returns the flags that a replay needs in order to match a record with this digest."""
         state: RecordState = {}
-        if self._is_unordered:
+        if self.is_unordered:
             state["unordered"] = True
         if self._digest_counts[digest] > 1:
             state["repeated"] = True
@@ -148,7 +148,7 @@ class RecordMatcher:
             return self._use(expected["key"])
         if digest in self._blocked_digests:
             raise _ambiguous_steps_error(name, _REORDERED)
-        if self._is_unordered:
+        if self.is_unordered:
             return self._key_in_any_order(position, digest, name)
         if expected.get("digest") == digest:
             return self._use(expected["key"])
@@ -214,7 +214,7 @@ class RecordMatcher:
 
         # No record has these arguments, but the calls seem to be in their original order. Assume that only
         # the arguments changed, and use the record at this position instead of repeating the effect.
-        if expected and not self._is_unordered and (self._is_sequential or not self._is_reordered):
+        if expected and not self.is_unordered and (self._is_sequential or not self._is_reordered):
             if not has_waited and not self.is_decided:
                 return ""
             self._has_ignored_digest = True

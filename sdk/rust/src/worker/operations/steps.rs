@@ -723,8 +723,11 @@ pub(crate) async fn idempotency_key(attempt: &Attempt) -> Result<String> {
 
 async fn idempotency_key_of(attempt: &Attempt, step: &str) -> Result<String> {
     let key = attempt.change(|state| {
+        // If the records are lost, an unordered step may get the record key of another.
+        let is_unordered = state.replay.is_unordered(step);
         let scope = state.replay.scope_mut(step);
-        let derive = || derive_key(&attempt.key_seed, step, scope.identity.digest.as_deref());
+        let arguments = scope.identity.digest.as_deref().filter(|_| is_unordered);
+        let derive = || derive_key(&attempt.key_seed, step, arguments);
         let key = scope.idempotency_key.get_or_insert_with(derive).clone();
         state.replay.record(step, RecordStatus::Running);
         key

@@ -510,9 +510,11 @@ export async function idempotencyKey(attempt: Attempt): Promise<string> {
 }
 
 /** Returns a UUID that stays the same even if the server loses the task's records. */
-function deriveKey({ keySeed }: Attempt, { key, operation }: Scope): string {
+function deriveKey({ keySeed }: Attempt, { key, operation, matchGroup }: Scope): string {
+  // If the records are lost, an unordered step may get the record key of another.
+  const argumentDigest = matchGroup?.matcher.isUnordered ? operation.digest : undefined;
   const hex = createHash("sha256")
-    .update(JSON.stringify([keySeed, key, operation.digest]))
+    .update(JSON.stringify([keySeed, key, argumentDigest]))
     .digest("hex");
   return hex.replace(/^(.{8})(.{4})(.{3})(.{3})(.{12}).*/, "$1-$2-4$3-8$4-$5");
 }

@@ -22,7 +22,7 @@ export class RecordMatcher {
    * Whether the operations may start in a different order in a replay. The flag is set when two operations of the same
    * name overlap, and the later one started after a delay of unknown length, such as I/O.
    */
-  #isUnordered: boolean;
+  isUnordered: boolean;
   /** Whether an operation has found its arguments in a record at a different position. */
   #isReordered = false;
   /** Whether an operation has taken the record at its position although the arguments differed. */
@@ -58,7 +58,7 @@ export class RecordMatcher {
     recorded: StepRecord[],
   ) {
     this.#recordsByKey = new Map(recorded.map((record) => [record.key, record]));
-    this.#isUnordered = recorded.some(({ state }) => state?.unordered);
+    this.isUnordered = recorded.some(({ state }) => state?.unordered);
     this.#hasOverlapped = recorded
       .slice(1)
       .some(({ began = 0 }, position) => began < (recorded[position]?.order ?? Infinity));
@@ -78,7 +78,7 @@ export class RecordMatcher {
    * not, such an operation must first wait for others of the same name to start.
    */
   get isDecided(): boolean {
-    return this.#isUnordered || this.#isReordered || this.#hasMatchedByPosition;
+    return this.isUnordered || this.#isReordered || this.#hasMatchedByPosition;
   }
 
   /**
@@ -86,7 +86,7 @@ export class RecordMatcher {
    * directly follows the start or end of another operation.
    */
   begin(isStartDeterministic: boolean, digest?: string): number {
-    this.#isUnordered ||= this.#openCount > 0 && !isStartDeterministic;
+    this.isUnordered ||= this.#openCount > 0 && !isStartDeterministic;
     this.#isSequential &&= this.#openCount === 0 && isStartDeterministic;
     this.#openCount += 1;
     if (digest) this.#countByDigest.set(digest, (this.#countByDigest.get(digest) ?? 0) + 1);
@@ -104,7 +104,7 @@ export class RecordMatcher {
    */
   state(digest: string): RecordState {
     return {
-      ...(this.#isUnordered && { unordered: true }),
+      ...(this.isUnordered && { unordered: true }),
       ...(Number(this.#countByDigest.get(digest)) > 1 && { repeated: true }),
     };
   }
@@ -162,7 +162,7 @@ export class RecordMatcher {
     if (this.#suspectDigests.has(digest)) {
       throw orderError(name, "started in a different order than in an earlier attempt");
     }
-    if (this.#isUnordered) return this.#keyInAnyOrder(position, digest, name, isInterchangeable);
+    if (this.isUnordered) return this.#keyInAnyOrder(position, digest, name, isInterchangeable);
     if (recordAtPosition?.digest === digest) return this.#take(recordAtPosition.key);
 
     const match = this.#match(digest);
@@ -199,7 +199,7 @@ export class RecordMatcher {
       [recordAtPosition] = this.#unmatchedRecords();
     }
     // No record has these arguments, but the order can be trusted. Assume that only the arguments have changed.
-    if (recordAtPosition && !this.#isUnordered && (this.#isSequential || !this.#isReordered)) {
+    if (recordAtPosition && !this.isUnordered && (this.#isSequential || !this.#isReordered)) {
       if (!hasWaited && !this.isDecided) return undefined;
       this.#hasMatchedByPosition = true;
       this.#suspectDigests.add(recordAtPosition.digest ?? "");

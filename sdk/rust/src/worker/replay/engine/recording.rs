@@ -29,14 +29,8 @@ impl Replay {
         self.scope_mut(key).is_recorded = true;
         let scope = self.scope(key);
         let identity = &scope.identity;
-        let matcher = self.scope(&parent).matchers.get(&identity.name);
-        let unordered = matches!(
-            identity.match_by,
-            MatchBy::Step | MatchBy::Arguments | MatchBy::Effect
-        ) && matcher.is_some_and(|matcher| matcher.is_unordered);
-
         let state = RecordState {
-            unordered,
+            unordered: self.is_unordered(key),
             failures: scope.failures,
             waited_ms: scope.waited_ms,
             has_invalid_text: scope.has_permanent_text,
@@ -72,6 +66,19 @@ impl Replay {
         record.output = Vec::new();
         record.result = Value::Null;
         record
+    }
+
+    /// Returns whether the step `key` and the others of its name may begin in any order.
+    pub fn is_unordered(&self, key: &str) -> bool {
+        let scope = self.scope(key);
+        let matcher = self
+            .scope(scope.parent())
+            .matchers
+            .get(&scope.identity.name);
+        matches!(
+            scope.identity.match_by,
+            MatchBy::Step | MatchBy::Arguments | MatchBy::Effect
+        ) && matcher.is_some_and(|matcher| matcher.is_unordered)
     }
 
     /// Creates or changes the record `key`. The record is a direct child of the scope `parent`. The
