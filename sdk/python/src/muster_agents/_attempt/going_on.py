@@ -149,6 +149,9 @@ async def check_new_operation(attempt: "Attempt", scope: Scope, key: str, kind: 
             return copy.divergence()
         if not may_be_other_item() and (skipped := path.skipped_effects()):
             return stops.step_not_replayed(_names(skipped))
+        # A charge or a message that stays unmatched stops the task later anyway, so stop before the duplicate.
+        if scope.matcher and (unmatched := scope.matcher.unmatched_effects()):
+            return stops.step_not_replayed(_names(unmatched))
         return None
 
     if mismatch():

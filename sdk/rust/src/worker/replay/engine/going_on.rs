@@ -301,16 +301,19 @@ impl Replay {
         // then needs an id.
         let may_be_other_item = path.has_run_in_parallel(identity.kind, name)
             && (identity.kind != RecordKind::Step || identity.match_by == MatchBy::Position);
-        if may_be_other_item {
-            return Ok(());
+        let skipped = if may_be_other_item {
+            Vec::new()
+        } else {
+            path.skipped_effects()
+        };
+        if !skipped.is_empty() {
+            return Err(stops::step_not_replayed(&skipped));
         }
 
-        let skipped = path.skipped_effects();
-        if skipped.is_empty() {
-            Ok(())
-        } else {
-            Err(stops::step_not_replayed(&skipped))
-        }
+        // A charge or a message that stays unmatched stops the task later anyway, so stop before the
+        // duplicate.
+        let matcher = self.scope(scope.parent()).matchers.get(&identity.name);
+        matcher.map_or(Ok(()), RecordMatcher::check_effects)
     }
 
     /// Fails if the scope has passed on the copy of an error that an earlier attempt had handled.
