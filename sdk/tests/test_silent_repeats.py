@@ -175,6 +175,17 @@ class SilentRepeats(HandlerTest):
         await self.endings(with_type(order, TaskType("order", Order)), 2)
         self.assertEqual(self.effects[0], self.effects[1])
 
+    async def test_a_typed_undo_runs_without_an_input_if_the_result_has_another_type(self):
+        async def refund(task, order):
+            self.effects.append(order and order.number)
+
+        for result in ({"number": 7}, "ch_1"):
+            task = StoredTask()
+            undoing = {"step": "charge", "key": "k", "finished": True, "result": result}
+            task.view["outcome"] = {"task_id": "order", "status": "failed", "undoing": undoing}
+            await task.attempt(with_type(refund, TaskType("refund", Order)))
+        self.assertEqual(self.effects, [7, None])
+
     async def test_a_field_that_the_input_s_schema_lacks_is_not_stored(self):
         class Job(pydantic.BaseModel, extra="allow"):
             euros: int = 40

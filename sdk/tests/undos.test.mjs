@@ -112,6 +112,13 @@ test("a typed undo gets its step's result as its input, if the step has finished
   assert.deepEqual(await outputFor({ finished: false }), {});
 });
 
+test("a typed undo runs without an input if its step's result has another type", async () => {
+  const input = { "~standard": { validate: () => ({ issues: [{ message: "not a receipt" }] }) } };
+  const typed = withType((_task, received) => ({ received }), { capability: "refund", input });
+  const undoing = { finished: true, result: "ch_1" };
+  assert.deepEqual((await new TaskModel({ outcome: { undoing } }).run(typed)).output, {});
+});
+
 test("a task that parks inside a step reports nothing", async () => {
   const model = new TaskModel();
   await model.run((task) => task.step({ name: "wait", repeatable: true }, park, task));

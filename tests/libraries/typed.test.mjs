@@ -188,14 +188,15 @@ test("typed calls in Rust", async (t) => {
   assert.equal(misspelt.code, "invalid_input");
   assert.match(misspelt.message, /Euros.*euros/);
 
-  // A replay gets the same default, and an undo gets its step's result.
+  // A replay gets the same default, and an undo gets its step's result if that has the right type.
   const purchase = await project.client.submit("purchase", {});
   assert.match((await failureOf(purchase)).message, /purchase 1 is sold out/);
-  const undoId = await until("the undo has completed", async () => {
-    const [undo] = (await project.get(`/tasks/${purchase.id}/cleanups`)).cleanups;
-    return undo.task_status === "completed" && undo.task_id;
+  const undos = await until("the undos have completed", async () => {
+    const { cleanups } = await project.get(`/tasks/${purchase.id}/cleanups`);
+    return cleanups.every(({ task_status }) => task_status === "completed") && cleanups;
   });
-  assert.deepEqual((await project.get(`/tasks/${undoId}`, project.env.MUSTER_KEY)).output, { paid: 1 });
+  const ended = await Promise.all(undos.map(({ task_id }) => project.get(`/tasks/${task_id}`, project.env.MUSTER_KEY)));
+  assert.deepEqual([ended.length, ended.map(({ output }) => output).filter(Boolean)], [2, [{ paid: 1 }]]);
 
   const key = project.env.MUSTER_CLIENT_KEY;
   assert.match(

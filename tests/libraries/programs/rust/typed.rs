@@ -45,6 +45,9 @@ const REFUND: TaskType<Order, Receipt> = TaskType::new("refund");
 
 /// Charges in its first attempt, and fails with the purchase's number in its second.
 async fn purchase(task: Task, Purchase { number }: Purchase) -> Result {
+    let hold = async || Ok("not a receipt".to_owned());
+    task.step_with(Step::new("hold").undo("reversal"), hold)
+        .await?;
     let charge = async || Ok(Receipt { paid: number });
     task.step_with(Step::new("charge").undo("reversal"), charge)
         .await?;
