@@ -678,7 +678,7 @@ class AsyncClient(MarketplaceClient, ChannelClient):
         response = await self._api.get_envelope("/api/v1/usage", **fields)
         if response.get("incomplete"):
             log.warning(
-                "The usage totals may be too low, because tasks with usage on these days have been deleted."
+                "The usage totals may be too low, because Muster no longer has the details of some usage on these days."
             )
         return list(response["data"])
 

@@ -38,13 +38,13 @@ impl Client {
     /// Returns usage totals for the account that owns this client. An example query is
     /// `json!({"per": "org", "every": "day"})`.
     ///
-    /// Logs a warning if tasks with usage on the requested days have been deleted.
+    /// Logs a warning if some totals may be too low.
     pub async fn usage(&self, query: Value) -> Result<Vec<Value>> {
         let path = format!("/api/v1/usage?{}", filter_query(&query)?);
         let (mut envelope, _) = self.api.exchange(Method::GET, &path, Bytes::new()).await?;
         if envelope["incomplete"] == true {
             log::warn!(
-                "The usage totals may be too low, because tasks with usage on these days have been deleted."
+                "The usage totals may be too low, because Muster no longer has the details of some usage on these days."
             );
         }
         Ok(serde_json::from_value(envelope["data"].take())?)

@@ -50,7 +50,9 @@ export async function usageSums(api: Api, query: UsageQuery): Promise<UsageSum[]
   const path = `/api/v1/usage?${new URLSearchParams(filterFields(query, FIELDS)).toString()}`;
   const { data, incomplete } = await api.getEnvelope<{ data: UsageSum[]; incomplete?: true }>(path);
   if (incomplete) {
-    console.warn("The usage totals may be too low, because tasks with usage on these days have been deleted.");
+    console.warn(
+      "The usage totals may be too low, because Muster no longer has the details of some usage on these days.",
+    );
   }
   return data;
 }
