@@ -15,7 +15,7 @@ from test_error_handling import HandlerTest, StoredTask
 
 from muster_agents import MusterError, RetryLater, Step, TaskType, Unavailable
 from muster_agents._attempt import children, unstopped_steps
-from muster_agents._operations import steps
+from muster_agents._operations import relay, steps
 from muster_agents._operations.cleanup_notices import log_if_cleanup_has_moved
 from muster_agents._worker import supervisor
 from muster_agents._worker.handler import with_type
@@ -69,6 +69,25 @@ class WaitsInsideSteps(HandlerTest):
         await asyncio.sleep(0.05)
         self.assertEqual(await self.task.attempt(order), "complete")
         self.assertEqual((self.effects, self.task.text), (["charge"] * 2, "Wait. Done."))
+
+    async def test_a_step_does_not_run_again_because_its_child_s_stream_is_unavailable(self):
+        async def events(_path, after):
+            yield "stream.joined", {"seq": 0, "truncated": False}
+            yield "stream.chunk", {"seq": int(after) + 1, "content": f"After {after}. "}
+            if after == "0":
+                raise Unavailable("no node answers")
+            yield "stream.done", {}
+
+        async def tool(task):
+            await task.call("writer", "x", stream=True)
+
+        async def order(task):
+            await task.step("tool", tool, task)
+
+        self.task.events = events
+        with mock.patch.object(relay, "_FIRST_CHECK_SECONDS", 0.01):
+            ending = await self.task.attempt(order)
+        self.assertEqual((ending, self.task.text), ("complete", "After 0. After 1. "))
 
     async def test_an_asyncio_timeout_wakes_the_task(self):
         async def tool(task):

@@ -2,6 +2,7 @@
 
 import assert from "node:assert/strict";
 import { test } from "node:test";
+import { Unavailable } from "../typescript/dist/client/errors.js";
 import { digest } from "../typescript/dist/worker/replay/digests.js";
 import { park, stopOf, TaskModel } from "./task-model.mjs";
 
@@ -116,3 +117,20 @@ for (const [where, wrap] of Object.entries({
     assert.equal(model.record("tool")?.tries ?? 1, 1);
   });
 }
+
+test("a step does not run again because its child's stream is unavailable", async () => {
+  const model = new TaskModel();
+  const child = { id: "child", capability: "writer", status: "completed", output: "", completed_at: "" };
+  model.routes.children = () => [{ child: { ...child, status: "pending" } }];
+  model.routes.child = () => ({ status: "in_progress" });
+  model.routes.events = async function* (_path, after) {
+    yield { event: "stream.joined", seq: 0 };
+    yield { event: "stream.chunk", seq: Number(after) + 1, content: `After ${after}. ` };
+    if (after === "0") throw new Unavailable("no node answers");
+    model.attempt.outcomes.childEnded(child);
+    yield { event: "stream.done" };
+  };
+
+  const end = await model.run((task) => task.step("tool", () => task.call("writer", "x", { stream: true })));
+  assert.deepEqual([end.action, model.text], ["complete", "After 0. After 1. "]);
+});

@@ -183,26 +183,34 @@ class Relay:
 
     async def _read(self) -> None:
         attempt = self._attempt
+        while not self._stream.has_ended:
+            try:
+                await self._read_events()
+            except Unavailable as error:
+                log.warning("task %s: cannot read the stream of a child task: %s", attempt.task["id"], error)
+                # A new attempt must not repeat a running step.
+                if not attempt.replay.unrepeatable_steps:
+                    return attempt.park_for(_PAUSE_MS)
+                await asyncio.sleep(_FIRST_CHECK_SECONDS)
+            except Exception as error:
+                # Fail the whole task. If the error were raised instead, the handler could catch it and continue
+                # with a gap in its output.
+                return attempt.fail_with(error)
+
+    async def _read_events(self) -> None:
+        attempt = self._attempt
         path = f"{path_of('tasks', self._child_id)}/stream?parts=true"
-        try:
-            async with aclosing(attempt.api.events(path, "0")) as events:
-                while not self._stream.has_ended:
-                    name, event = await anext(events)
-                    if name == "stream.joined" and event["truncated"]:
-                        self._stream.finish_from(await attempt.api.turn(self._child_id))
-                    else:
-                        self._stream.add(name, event)
-                    self._is_child_active = True
-                    self._last_event_at = time.monotonic()
-                    self._next_check_at = time.monotonic() + _FIRST_CHECK_SECONDS
-                    attempt.wake(self._scope)
-        except Unavailable as error:
-            log.warning("task %s: cannot read the stream of a child task: %s", attempt.task["id"], error)
-            attempt.park_for(_PAUSE_MS)
-        except Exception as error:
-            # Fail the whole task. If the error were raised instead, the handler could catch it and continue
-            # with a gap in its output.
-            attempt.fail_with(error)
+        async with aclosing(attempt.api.events(path, str(self._stream.read_seq))) as events:
+            while not self._stream.has_ended:
+                name, event = await anext(events)
+                if name == "stream.joined" and event["truncated"]:
+                    self._stream.finish_from(await attempt.api.turn(self._child_id))
+                else:
+                    self._stream.add(name, event)
+                self._is_child_active = True
+                self._last_event_at = time.monotonic()
+                self._next_check_at = time.monotonic() + _FIRST_CHECK_SECONDS
+                attempt.wake(self._scope)
 
     def _is_silent(self) -> bool:
         is_full = self._attempt.transport.needs_slot()

@@ -50,7 +50,7 @@ export class Relay {
     this.#childId = child;
     this.#stream = new ChildStream(child, relayed, restart);
     this.#stepSeq = relayed;
-    this.#silenceTimer = setInterval(() => this.#inBackground(this.#onSilence()), FIRST_SILENCE_MS);
+    this.#silenceTimer = setInterval(() => this.#inBackground(() => this.#onSilence()), FIRST_SILENCE_MS);
   }
 
   /**
@@ -178,13 +178,13 @@ export class Relay {
   #startReading(): void {
     if (this.#isReading) return;
     this.#isReading = true;
-    this.#inBackground(this.#read());
+    this.#inBackground(() => this.#read());
   }
 
   async #read(): Promise<void> {
     const { api, outcomes, changed } = this.#attempt;
     const path = `${pathOf("tasks", this.#childId)}/stream?parts=true`;
-    for await (const data of api.events<StreamEvent>(path, "0", this.#closing.signal)) {
+    for await (const data of api.events<StreamEvent>(path, String(this.#stream.readSeq), this.#closing.signal)) {
       if (data.event === "stream.joined" && data.truncated) {
         this.#stream.finishFrom(await api.turn(this.#childId), this.#scope.state);
       } else {
@@ -237,16 +237,20 @@ export class Relay {
   }
 
   /**
-   * Runs work in the background. If the work throws, the task is failed or parked directly. The handler must not see
-   * the error, because it could catch it and continue with a gap in the output.
+   * Runs work in the background. The handler must not see its error, because it could catch that and continue with a
+   * gap in the output. So the task is failed or parked directly. If parking would repeat a step, the work is repeated.
    */
-  #inBackground(work: Promise<void>): void {
+  #inBackground(work: () => Promise<void>): void {
     const attempt = this.#attempt;
-    work.catch((error: Error) => {
-      if (this.#closing.signal.aborted || attempt.hasEnded) return;
+    const isOver = (): boolean => this.#closing.signal.aborted || attempt.hasEnded;
+    if (isOver()) return;
+
+    work().catch((error: Error) => {
+      if (isOver()) return;
       if (!(error instanceof Unavailable)) return attempt.failWith(error);
       warn(`task ${attempt.task.id}: cannot read the stream of a child task: ${error.message}`);
-      attempt.parkFor(SILENCE_MS);
+      if (attempt.replay.unrepeatableSteps.size === 0) attempt.parkFor(SILENCE_MS);
+      else setTimeout(() => this.#inBackground(work), FIRST_SILENCE_MS).unref();
     });
   }
 }

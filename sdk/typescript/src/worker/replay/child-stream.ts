@@ -45,7 +45,7 @@ export class ChildStream {
   /** The sequence number of the last part that `take` has returned. */
   takenSeq = 0;
   #hasJoined = false;
-  #readSeq = 0;
+  readSeq = 0;
   readonly #takenText = new TextDigest();
   #storedSeq: number;
 
@@ -61,7 +61,7 @@ export class ChildStream {
   }
 
   get isCurrent(): boolean {
-    return this.hasEnded || (this.#hasJoined && this.#readSeq >= this.#storedSeq);
+    return this.hasEnded || (this.#hasJoined && this.readSeq >= this.#storedSeq);
   }
 
   get hasParts(): boolean {
@@ -151,14 +151,14 @@ export class ChildStream {
   #restart(keepSeq: number): void {
     this.#parts = this.#parts.filter(({ seq }) => seq <= keepSeq);
     // The parent has never copied what a restart before `finalSeq` retracts.
-    this.hasRetractedFinal ||= keepSeq < this.finalSeq && this.finalSeq <= this.#readSeq;
-    if (this.takenSeq > keepSeq || this.hasRetractedFinal) this.restartSeq = this.#readSeq + 1;
+    this.hasRetractedFinal ||= keepSeq < this.finalSeq && this.finalSeq <= this.readSeq;
+    if (this.takenSeq > keepSeq || this.hasRetractedFinal) this.restartSeq = this.readSeq + 1;
     this.takenSeq = Math.min(this.takenSeq, keepSeq);
   }
 
   #addChunk(seq: number, chunkPart: Part, text: string): void {
-    if (seq !== this.#readSeq + 1) throw this.#incompleteError(`lacks chunk ${this.#readSeq + 1}`);
-    this.#readSeq = seq;
+    if (seq !== this.readSeq + 1) throw this.#incompleteError(`lacks chunk ${this.readSeq + 1}`);
+    this.readSeq = seq;
     if (chunkPart.type === "step") this.stepSeq = seq;
     const part = relayedPart(this.#childId, chunkPart.type === "text" ? { ...chunkPart, text } : chunkPart);
     if (part) this.#parts.push({ seq, part });

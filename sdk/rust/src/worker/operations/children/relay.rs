@@ -14,7 +14,7 @@
 use std::time::Duration;
 
 use futures_util::{StreamExt, stream};
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::creation::fetch_child;
 use super::relayed_parts::{RelayedItem, RelayedParts};
@@ -175,7 +175,10 @@ impl Relay<'_> {
         while !(self.parts.has_ended && self.has_outcome) {
             tokio::select! {
                 Some(event) = events.next(), if !self.parts.has_ended => {
-                    self.read(event?).await?;
+                    match event {
+                        Ok(event) => self.read(event).await?,
+                        Err(error) => self.outlast(error).await?,
+                    }
                     self.silence = FIRST_SILENCE;
                     self.last_event_at = Instant::now();
                     self.is_running = true;
@@ -207,12 +210,28 @@ impl Relay<'_> {
     async fn read(&mut self, event: Event) -> Result {
         // The start of the child's stream has expired, so read the child's stored response instead.
         if event.name == "stream.joined" && view::<StreamEventData<'_>>(&event.data).truncated {
-            let history = self.operation.attempt.api.turn(self.child).await?;
+            let history = loop {
+                match self.operation.attempt.api.turn(self.child).await {
+                    Ok(history) => break history,
+                    Err(error) => self.outlast(error).await?,
+                }
+            };
             return self
                 .parts
                 .finish_from(&history, self.relayed, self.relayed_text.clone());
         }
         self.parts.read(&event, self.relayed)
+    }
+
+    /// Pauses after a temporary error, if a new attempt would repeat a step. Otherwise returns the
+    /// error.
+    async fn outlast(&self, error: Error) -> Result {
+        let attempt = &self.operation.attempt;
+        let must_stay = attempt.state.lock().replay.has_unrepeatable_step();
+        if !must_stay || !error.is_retryable() {
+            return Err(error);
+        }
+        attempt.unless_ended(sleep(FIRST_SILENCE)).await
     }
 
     /// Waits for the child to end. If the time in `self.silence` passes first, this fetches the
@@ -229,7 +248,10 @@ impl Relay<'_> {
             return ended;
         }
 
-        let child = fetch_child(attempt, self.child).await?;
+        let child = match fetch_child(attempt, self.child).await {
+            Ok(child) => child,
+            Err(error) => return self.outlast(error).await,
+        };
         self.silence = SILENCE;
 
         // A child that was sent to a specific agent has the status `in_progress` even while it
