@@ -120,10 +120,12 @@ class ChangedOutput(HandlerTest):
         self.assertEqual(await self.endings(answer, 3), ["release", "release", "complete"])
         self.assertEqual(self.task.text, "Draft 2. Signed. End.")
 
-    async def test_output_that_is_only_split_differently_is_the_same(self):
+    async def test_output_that_is_only_split_or_ordered_differently_is_the_same(self):
         async def answer(task):
             for text in ["Dra", "ft. "] if task.attempt == 1 else ["Draft. "]:
                 await task.write(text)
+            size = {"x": 1, "y": 2} if task.attempt == 1 else {"y": 2, "x": 1}
+            await task.part({"type": "data", "name": "size", "data": size})
             await task.step("sign", task.write, "Signed.")
             await self.pause(task)
 

@@ -19,10 +19,11 @@ test("output that differs in a replay replaces the stream", async () => {
   assert.deepEqual([(await model.run(handler)).action, model.text], ["complete", "Draft 2. Signed. End."]);
 });
 
-test("output that is only split differently is the same", async () => {
+test("output that is only split differently, or has its keys in another order, is the same", async () => {
   const model = new TaskModel();
   const end = await model.runTwice(async (task) => {
     for (const text of task.attempt === 1 ? ["Dra", "ft. "] : ["Draft. "]) await task.write(text);
+    await task.part({ type: "data", name: "size", data: task.attempt === 1 ? { x: 1, y: 2 } : { y: 2, x: 1 } });
     await park(task);
   });
   assert.deepEqual([end.action, model.text], ["complete", "Draft. "]);

@@ -14,7 +14,7 @@ from typing import Any, cast
 
 from .._shared.errors import ReplayDiverged
 from .._shared.parts import Part
-from .._shared.values import digest
+from .._shared.values import digest, sorted_json
 from .records import ROOT_KEY, Record, Records, RecordState, is_finished, state_of
 from .scope import Scope
 from .text_digest import TextDigest
@@ -71,7 +71,7 @@ class WrittenOutput:
 
         # The handler may split the same text differently in each run, and a retry has another id.
         is_text = part["type"] in ("text", "reasoning")
-        text = fields["text"] if is_text else repr(part)
+        text = fields["text"] if is_text else sorted_json(part)
         if self._own_id != self._work_id:
             text = text.replace(self._own_id, self._work_id)
         if text:

@@ -34,8 +34,12 @@ def as_text(value: Any) -> str:
     return value if isinstance(value, str) else encode(value).decode()
 
 
+def sorted_json(value: Any) -> str:
+    return json.dumps(copy_json(value), sort_keys=True)
+
+
 def digest(value: Any) -> str:
-    text = without_signatures(json.dumps(copy_json(value), sort_keys=True))
+    text = without_signatures(sorted_json(value))
     return hashlib.sha256(text.encode()).hexdigest()[:24]
 
 

@@ -15,8 +15,7 @@ const UNHASHED_PIECES_MAX = 1_000;
 
 const hashOf = (text: string): string => createHash("sha256").update(text).digest("hex").slice(0, 24);
 
-/** Hashes a JSON value. The order of keys and the signatures in file URLs do not affect the hash. */
-export function digest(value: unknown): string {
+export function sortedJson(value: unknown): string {
   const sortKeys = (_: string, item: unknown): unknown =>
     isFields(item)
       ? Object.fromEntries(
@@ -25,8 +24,11 @@ export function digest(value: unknown): string {
             .map((name) => [name, item[name]]),
         )
       : item;
-  return hashOf(withoutSignatures(JSON.stringify(value ?? null, sortKeys)));
+  return JSON.stringify(value ?? null, sortKeys);
 }
+
+/** Hashes a JSON value. The order of keys and the signatures in file URLs do not affect the hash. */
+export const digest = (value: unknown): string => hashOf(withoutSignatures(sortedJson(value)));
 
 const quoted = (text: string): string => withoutSignatures(JSON.stringify(text));
 

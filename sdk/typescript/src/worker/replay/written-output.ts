@@ -8,7 +8,7 @@
 // such digests as well.
 
 import { ReplayDiverged } from "../errors.js";
-import { digest, TextDigest } from "./digests.js";
+import { digest, sortedJson, TextDigest } from "./digests.js";
 import type { Output } from "./outbox.js";
 import { isFinished, type Records, ROOT, type StepRecord } from "./records.js";
 import type { Scope } from "./scope.js";
@@ -18,7 +18,7 @@ function contentOf(output: Output): string {
   if (output.type === undefined) return String(output.chunk.content);
   if (output.type === "text" || output.type === "reasoning") return output.text ?? "";
   // Only live readers get a transient part.
-  return output.type === "data" && output.transient ? "" : JSON.stringify(output);
+  return output.type === "data" && output.transient ? "" : sortedJson(output);
 }
 
 function otherOutput(name: string): ReplayDiverged {
