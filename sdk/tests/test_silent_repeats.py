@@ -8,6 +8,7 @@ import logging
 import sys
 import threading
 import uuid
+from typing import Annotated
 from unittest import mock
 
 import pydantic
@@ -194,6 +195,23 @@ class SilentRepeats(HandlerTest):
 
         self.task.view["input"] = {"number": 7}
         await self.endings(with_type(order, TaskType("order", Order)), 2)
+        self.assertEqual(self.effects[0], self.effects[1])
+
+    async def test_a_restored_default_does_not_count_as_sent(self):
+        class Line(pydantic.BaseModel):
+            reference: str = pydantic.Field(default_factory=lambda: uuid.uuid4().hex)
+
+        class Patch(pydantic.BaseModel):
+            lines: list[Line]
+            cents: Annotated[int, pydantic.AfterValidator(lambda euros: euros * 100)] = 5
+
+        async def update(task, patch):
+            self.effects.append((patch.model_dump(), patch.model_dump(exclude_unset=True)))
+            await task.step("save", lambda: None)
+            await self.pause(task)
+
+        self.task.view["input"] = {"lines": [{}]}
+        await self.endings(with_type(update, TaskType("update", Patch)), 2)
         self.assertEqual(self.effects[0], self.effects[1])
 
     async def test_a_typed_undo_runs_without_an_input_if_the_result_has_another_type(self):

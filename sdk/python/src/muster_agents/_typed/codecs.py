@@ -65,8 +65,8 @@ def check_classes(codec: Codec, value: Any, encoded: Any) -> None:
                 f"a value of the class {sent_class} would be decoded as {read_class}, because the JSON fits both "
                 "classes. Give both classes a Literal field, with a different value in each class",
             )
-        read_items = _items_of(read)
-        for name, item in _items_of(sent).items():
+        read_items = items_of(read)
+        for name, item in items_of(sent).items():
             compare(item, read_items.get(name), (*path, name))
 
     if len(definitions) > 1:
@@ -77,7 +77,7 @@ def check_classes(codec: Codec, value: Any, encoded: Any) -> None:
         compare(value, read, ())
 
 
-def _items_of(value: Any) -> dict[Any, Any]:
+def items_of(value: Any) -> dict[Any, Any]:
     if dataclasses.is_dataclass(type(value)):
         return {field.name: getattr(value, field.name) for field in dataclasses.fields(value)}
     if is_model(type(value)):

@@ -5,6 +5,8 @@ from collections.abc import Iterator
 from contextlib import suppress
 from typing import Any
 
+from .._shared.encoding import is_model
+from .codecs import items_of
 from .inputs import find_input
 from .misspelt_fields import optional_field_names
 from .task_type import TaskType, decode_input
@@ -33,16 +35,30 @@ def filled_defaults(task_type: TaskType, task_input: Any, decoded: Any) -> list[
 
 def read_with_defaults(task_type: TaskType, task_input: Any, defaults: list[Default]) -> Any:
     """Decodes the input with the defaults of the first attempt, or else with today's."""
-    if defaults:
+    decoded = decode_input(task_type, task_input)
+    # Validators treat a value that is sent differently from a default, so send only those that have changed.
+    current = {tuple(path): value for path, value in filled_defaults(task_type, task_input, decoded)}
+    if changed := [(path, value) for path, value in defaults if current.get(tuple(path)) != value]:
         with suppress(Exception):
             value = copy.deepcopy(_sent_value(task_type, task_input))
-            for (*parents, name), default in defaults:
+            for (*parents, name), default in changed:
                 container = value
                 for parent in parents:
                     container = container[parent]
                 container[name] = default
-            return task_type._input.read(value)
-    return decode_input(task_type, task_input)
+            restored = task_type._input.read(value)
+            _copy_fields_set(decoded, restored)
+            return restored
+    return decoded
+
+
+def _copy_fields_set(source: Any, target: Any) -> None:
+    """Keeps the restored defaults from counting as sent, for example in `model_dump(exclude_unset=True)`."""
+    if is_model(type(source)) and type(target) is type(source):
+        target.model_fields_set.intersection_update(source.model_fields_set)
+    source_items = items_of(source)
+    for name, item in items_of(target).items():
+        _copy_fields_set(source_items.get(name), item)
 
 
 def _sent_value(task_type: TaskType, task_input: Any) -> Any:
