@@ -90,6 +90,7 @@ class RecordState(TypedDict, total=False):
     pull: int  # The number of the batch in which a `map` yielded the child's result.
     started: str  # The requests of the children that a graph's nodes started, as JSON text.
     context_changes: str  # What an agent's step changed in its context, as JSON text.
+    node_marks: str  # The keys of the realtime messages that a graph's nodes have sent, as JSON text.
     corrected: str  # The parts and the result that a graph's step saved for its next try, as JSON text.
     text: str | None  # The text of a child that has ended. Only records from a checkpoint have it.
 

@@ -737,6 +737,8 @@ class Replay:
             scope.state["waited_ms"] = state["waited_ms"]
         if "failures" in state and is_open(record):
             scope.state["failures"] = state["failures"]
+        if "node_marks" in state:
+            scope.state["node_marks"] = state["node_marks"]
         if continues_record and "corrected" in state:
             scope.state["corrected"] = state["corrected"]
 

@@ -27,6 +27,7 @@ from .._attempt.attempt import node_key, node_output, node_started
 from .._frameworks.failures import fail_task, fatal_error
 from .._old_records.langgraph import load_tables
 from .._operations.background import node_count_request
+from .._operations.messaging import node_send
 from .._operations.meters import is_budget_exempt
 from .._operations.steps import Step
 from .._shared.errors import Fatal, ReplayDiverged, RetryLater
@@ -41,6 +42,7 @@ from ._memory import Graph, Memory
 from ._next_nodes import check_loading_subgraph, check_next_nodes
 from ._records import Row, StepResult, Stop
 from ._saver import Saver, Writes
+from ._sent_messages import SentMessages
 from ._steering import SteeringInbox, node_steering
 from ._usage import GraphUsage
 from ._view import View
@@ -81,6 +83,7 @@ class Invocation:
         self._limits = UsedLimits()
         self._changed = Notifier()
         self._usage = GraphUsage(run.task._attempt, self._changed)
+        self._sent = SentMessages()
         self._journal: Journal | None = None
         self._callbacks: Callbacks | None = None
         self._running: asyncio.Task[None] | None = None
@@ -203,7 +206,8 @@ class Invocation:
             for part in parts:
                 await self._run.task.part(part)
         else:
-            recorded, needs_correction = await self._stream_entries()
+            with self._sent.stored_in(scope):
+                recorded, needs_correction = await self._stream_entries()
             result = self._step_result(recorded)
             if needs_correction:
                 state["corrected"] = json.dumps([recorded.output.parts, result])
@@ -272,6 +276,7 @@ class Invocation:
         if self._input is ...:
             self._input = await self._run.memory.conversation()
 
+        self._sent.load(self._run.task._attempt.replay.records)
         loop = asyncio.get_running_loop()
         self._journal = Journal(
             self._run.view,
@@ -292,6 +297,7 @@ class Invocation:
         node_steering.set(lambda: self._run.inbox.take(_calling_node()))
         node_key.set(_idempotency_key)
         node_count_request.set(lambda request: journal.count_request(_calling_node(), request))
+        node_send.set(self._sent.send_once)
         node_started.set(lambda request: journal.add_started_child(_calling_node(), request))
 
         try:
