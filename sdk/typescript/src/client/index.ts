@@ -278,11 +278,11 @@ export class Client {
   }
 
   /**
-   * Applies one action to all of this client's tasks that match the filter. You can retry the tasks, cancel them, or
-   * answer a question that they have asked. A retry includes cancelled tasks only if you pass `status: "cancelled"`.
+   * Applies one action to all of this client's tasks that match the filter. You can retry, cancel or release the tasks,
+   * or answer a question that they have asked. A retry includes cancelled tasks only if you pass `status: "cancelled"`.
    * The call is safe to repeat.
    */
-  bulk(action: "retry" | "cancel" | "answer", options: BulkOptions): Promise<BulkResult> {
+  bulk(action: "retry" | "cancel" | "release" | "answer", options: BulkOptions): Promise<BulkResult> {
     return bulk(this.#api, action, options);
   }
 

@@ -558,7 +558,7 @@ class AsyncClient(MarketplaceClient, ChannelClient):
         on_progress: Callable[[BulkResult], object] | None = None,
         **filter: Unpack[TaskFilter],
     ) -> BulkResult:
-        """Retries, cancels or answers every task of this client that matches the filter.
+        """Retries, cancels, releases or answers every task of this client that matches the filter.
 
         It is safe to call `bulk` again with the same arguments.
 

@@ -14,7 +14,7 @@ from .._shared.option_names import check_option_names
 from .._shared.options import Tags
 from .._shared.values import Object, as_text, milliseconds
 
-BulkAction = Literal["retry", "cancel", "answer"]
+BulkAction = Literal["retry", "cancel", "release", "answer"]
 """The action that `bulk` applies to each matching task."""
 
 
