@@ -1,12 +1,14 @@
 // The test kit in JavaScript, and under pytest. packages.test.mjs runs the manual's tests on the installed packages.
 
 import assert from "node:assert/strict";
+import { spawn } from "node:child_process";
+import { once } from "node:events";
 import path from "node:path";
 import { test } from "node:test";
 import { NoDeal, Retry, taskType, Worker } from "muster-agents";
 import { TestServer } from "muster-agents/testing";
 import { pytest } from "../frameworks/lib/pytest.mjs";
-import { binary } from "../harness/server.mjs";
+import { binary, until } from "../harness/server.mjs";
 
 const DAY_MS = 86_400_000;
 const MUSTER_BIN = path.resolve(binary());
@@ -308,6 +310,28 @@ test("a relayed stream passes the check, comes once in each retry, and is droppe
   assert.equal(text, "<AB>");
   const raced = await muster.run("job", "race");
   assert.deepEqual([raced.result, raced.text], ["late", "late"]);
+});
+
+test("it says why a task is held", async (t) => {
+  const muster = await TestServer.start({ timeoutMs: 10_000 });
+  t.after(() => muster.close());
+  const handler = (name) => (task) => task.step(name, () => {}).then(() => task.receive("go"));
+  // Only another process's records can hold a task.
+  const code = `import { Worker } from "muster-agents"; new Worker().task("job", (${handler})("charge")).run();`;
+  const env = { ...muster.env, MUSTER_URL: muster.url };
+  const old = spawn(process.execPath, ["-e", code], { cwd: import.meta.dirname, env, stdio: "ignore" });
+  t.after(() => old.kill());
+  const task = await muster.client.submit("job");
+  await until("it is parked", async () => (await task.get()).waiting_for?.includes("event"));
+  old.kill();
+  await once(old, "exit");
+
+  await muster.serve(new Worker().task("job", handler("pay")));
+  await task.notify("go");
+  await until("it is held", async () => (await task.get()).hold);
+  const now = performance.now.bind(performance);
+  t.mock.method(performance, "now", () => 20 * now());
+  await assert.rejects(muster.skip(DAY_MS), /held at 'charge', because its code has changed/);
 });
 
 test("it says what is missing", async (t) => {

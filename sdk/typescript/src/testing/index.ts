@@ -21,6 +21,7 @@ import {
 } from "../client/index.js";
 import { checkOptionNames } from "../client/option-names.js";
 import { type Amount, SUBMIT_OPTIONS } from "../client/tasks/options.js";
+import { describeHold } from "../client/tasks/queue-watch.js";
 import type { Accepted, Parsed, Schema } from "../client/typed/schema.js";
 import type { TaskType } from "../client/typed/task-type.js";
 import type { Json, Part, Question, TaskWarning } from "../client/values.js";
@@ -139,8 +140,10 @@ function withCrashWarnings(first: Outcome, crashWarnings: TaskWarning[], repetit
   return { ...first, warnings };
 }
 
-const describe = ({ waiting, capability }: TaskRow): string =>
-  `${waiting ? "a worker" : "the handler"} of '${capability}'`;
+function describe({ waiting, capability, hold }: TaskRow): string {
+  if (hold) return `a task of '${capability}'. ${describeHold(hold)}`;
+  return `${waiting ? "a worker" : "the handler"} of '${capability}'`;
+}
 
 const ownId = async (api: Api): Promise<string> => (await api.request<{ id: string }>("GET", "/api/v1/agents/me")).id;
 

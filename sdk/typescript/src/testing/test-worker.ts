@@ -6,7 +6,7 @@
 // make the task continue.
 
 import type { Api } from "../client/http/api.js";
-import type { Fields } from "../client/values.js";
+import type { Fields, TaskHold } from "../client/values.js";
 import { now } from "../worker/attempt/clock.js";
 import { Consumer } from "../worker/runtime/consumer.js";
 import { DEAL_PREFIX } from "../worker/operations/events.js";
@@ -25,6 +25,7 @@ export interface TaskRow {
   status: string;
   waiting: boolean;
   waiting_for: string[];
+  hold?: TaskHold | null;
 }
 
 /** The fields of a worker's request that determine when its task continues. */
@@ -112,7 +113,9 @@ export class TestControls {
   }
 
   /** Whether a task can continue only after an answer or an event, or once time has passed. */
-  isParked({ id, status, waiting, waiting_for }: TaskRow): boolean {
+  isParked({ id, status, waiting, waiting_for, hold }: TaskRow): boolean {
+    if (hold) return false;
+
     // `waiting` is true if the task is queued for a worker. `waiting_for` lists the other things that it waits for.
     const wakeMs = this.wakesMs.get(id);
     if (this.awaitedEvents.get(id)?.length && !waiting_for.includes("event")) return false;

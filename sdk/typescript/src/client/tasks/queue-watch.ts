@@ -12,7 +12,7 @@ const CLIENT_INTERVAL_MS = 1_000;
 
 const lastCheckTimes = new WeakMap<Api, number>();
 
-function describeHold({ reason, step, message = "" }: TaskHold): string {
+export function describeHold({ reason, step, message = "" }: TaskHold): string {
   if (reason !== "replay_diverged") return `The task is held. ${message}`.trim();
   const place = step === undefined ? "" : ` at '${step}'`;
   return `The task is held${place}, because its code has changed or is not deterministic: ${message}`;
