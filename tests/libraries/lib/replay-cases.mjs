@@ -96,6 +96,14 @@ export const REPLAY_CASES = {
     assert.deepEqual(project.notes(task), ["charge"]);
   },
 
+  async "a step's next try can defer another cleanup before it reaches its recorded steps"(projects) {
+    const project = await projects.withWorker();
+    const body = [["refer", "defer", "time", []], noting("prepare"), ["first", [["retry", 0]]]];
+    const task = await project.submit([step("sandbox", ...body)]);
+    await task.result();
+    assert.deepEqual(project.notes(task), ["prepare"]);
+  },
+
   async "a step that waits runs once, although its task is parked and gives its slot back"(projects) {
     const project = await projects.withWorker(ONE_SLOT);
     const body = [["write", "Wait. "], ["call", "script", [["value", 1]]], ["sleep", 10], WAIT, ["write", "Done."]];

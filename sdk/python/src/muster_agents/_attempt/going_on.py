@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 
 from .._replay.failures import Blame
 from .._replay.record_matching import PARTIAL_PREFIX
-from .._replay.recorded_path import NEXT_RETURN, NEXT_WRITE, RecordedPath
+from .._replay.recorded_path import NEXT_RETURN, NEXT_WRITE, RecordedPath, belongs_to_one_try
 from .._replay.records import Record, state_of
 from .._replay.scope import Scope, Wait
 from .._replay.thrown import OmittedValueUsed
@@ -147,7 +147,8 @@ async def check_new_operation(attempt: "Attempt", scope: Scope, key: str, kind: 
             return stops.child_input_changed(operation.target)
         if copy := path.owing_copy(kind, name):
             return copy.divergence()
-        if not may_be_other_item() and (skipped := path.skipped_effects()):
+        may_come_first = belongs_to_one_try(key, parent.key) or may_be_other_item()
+        if not may_come_first and (skipped := path.skipped_effects()):
             return stops.step_not_replayed(_names(skipped))
         # A charge or a message that stays unmatched stops the task later anyway, so stop before the duplicate.
         if scope.matcher and (unmatched := scope.matcher.unmatched_effects()):

@@ -58,6 +58,10 @@ class RaisedCopy:
         )
 
 
+def belongs_to_one_try(key: str, scope_key: str) -> bool:
+    return bool(scope_key and _CLEANUP_KEY.match(key, len(scope_key) + 1))
+
+
 def _has_child(record: Record) -> bool:
     """Returns whether the record of a call, or of the step that starts a child, may stand for a child task."""
     if record["kind"] == "step":
@@ -118,7 +122,7 @@ class RecordedPath:
             if record["kind"] != "message"
             and not record.get("left_behind")
             and not record["key"].startswith(STARTED_PREFIX)
-            and not (scope_key and _CLEANUP_KEY.match(record["key"], len(scope_key) + 1))
+            and not belongs_to_one_try(record["key"], scope_key)
         ]
         # The kinds and names of the operations that ran at the same time as another one.
         self._parallel_names = {

@@ -66,17 +66,11 @@ impl RecordedPath {
             name_start: scope.len() + 1,
             ..Self::default()
         };
-        // Each try of a step may create a resource of its own, and defer or withdraw its cleanup.
-        let belongs_to_try = |record: &Record| {
-            let name = record.key.get(scope.len() + 1..).unwrap_or_default();
-            let is_cleanup = name.starts_with("step:defer ") || name.starts_with("step:withdraw ");
-            scope != ROOT && is_cleanup && name.contains('@')
-        };
         let is_on_path = |record: &&Record| {
             record.kind != RecordKind::Message
                 && !record.left_behind
                 && !record.key.starts_with(STARTED_KEY_PREFIX)
-                && !belongs_to_try(record)
+                && !belongs_to_one_try(&record.key, scope)
         };
 
         // An operation that runs again may end differently. Whatever began between its failure and
@@ -246,6 +240,13 @@ impl RecordedPath {
     pub fn skipped_effects(&self) -> Vec<String> {
         self.unreached_effects.values().cloned().collect()
     }
+}
+
+/// Each try of a step may create a resource of its own, and defer or withdraw its cleanup.
+pub fn belongs_to_one_try(key: &str, scope: &str) -> bool {
+    let name = key.get(scope.len() + 1..).unwrap_or_default();
+    let is_cleanup = name.starts_with("step:defer ") || name.starts_with("step:withdraw ");
+    scope != ROOT && is_cleanup && name.contains('@')
 }
 
 /// Returns whether the record would have stopped the task with `step_after_failure`, had it followed

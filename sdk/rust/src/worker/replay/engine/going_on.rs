@@ -12,7 +12,9 @@ use std::mem::take;
 use super::Replay;
 use crate::error::{Error, Result};
 use crate::worker::replay::matching::RecordMatcher;
-use crate::worker::replay::recorded_path::{NEXT_RETURN, NEXT_WRITE, RecordedPath};
+use crate::worker::replay::recorded_path::{
+    NEXT_RETURN, NEXT_WRITE, RecordedPath, belongs_to_one_try,
+};
 use crate::worker::replay::records::{ROOT, Record, RecordKind, RecordStatus, STARTED_KEY_PREFIX};
 use crate::worker::replay::scope::{MatchBy, OperationIdentity, Wait};
 use crate::worker::replay::stops;
@@ -301,7 +303,7 @@ impl Replay {
         // then needs an id.
         let may_be_other_item = path.has_run_in_parallel(identity.kind, name)
             && (identity.kind != RecordKind::Step || identity.match_by == MatchBy::Position);
-        let skipped = if may_be_other_item {
+        let skipped = if may_be_other_item || belongs_to_one_try(record_key, scope.parent()) {
             Vec::new()
         } else {
             path.skipped_effects()
