@@ -324,6 +324,8 @@ export class Replay {
 
     // Code that has yet to reach recorded work may not match, and a rollback must not have to follow its path.
     const isBinding = !this.pathOf(scope).hasSkippedEffects;
+    if (!isBinding && next === "return" && !scope.needsNewAttempt) return;
+
     for (const { key } of scope.failures.splice(0)) {
       const { kind, state } = this.records.get(key) ?? {};
       if (isBinding && (kind === "step" || kind === "race")) this.records.put(key, { state: { ...state, next } });
