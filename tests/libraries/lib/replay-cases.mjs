@@ -370,6 +370,14 @@ export const HOLD_CASES = {
     assert.equal(records.filter(({ kind }) => kind === "question").length, 1);
   },
 
+  async "a renamed step holds its task although a parallel step needed two tries"(projects) {
+    const project = await projects.fresh();
+    const flight = ["stepWith", { name: "flight", retries: 1, backoffMs: 300 }, [["once", "a", [["throw", "no"]]]]];
+    const [task] = await parkedBeforeDeploy(project, [[["all", [flight], [["pause", 100], RENAMED]]]]);
+    await project.worker(NEW_RELEASE);
+    assert.deepEqual([(await holdOf(task)).step, project.notes(task)], ["charge", ["charge"]]);
+  },
+
   async "a deploy that raises before the recorded steps holds its tasks, unless the error is fatal"(projects) {
     const project = await projects.fresh();
     const inNewRelease = (instruction) => ["byRelease", [], [instruction]];
