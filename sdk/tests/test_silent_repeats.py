@@ -8,6 +8,7 @@ import logging
 import sys
 import threading
 import uuid
+from typing import Annotated
 from unittest import mock
 
 import pydantic
@@ -15,7 +16,7 @@ from test_error_handling import HandlerTest, StoredTask
 
 from muster_agents import MusterError, RetryLater, Step, TaskType, Unavailable
 from muster_agents._attempt import children, unstopped_steps
-from muster_agents._operations import steps
+from muster_agents._operations import relay, steps
 from muster_agents._operations.cleanup_notices import log_if_cleanup_has_moved
 from muster_agents._worker import supervisor
 from muster_agents._worker.handler import with_type
@@ -70,6 +71,25 @@ class WaitsInsideSteps(HandlerTest):
         self.assertEqual(await self.task.attempt(order), "complete")
         self.assertEqual((self.effects, self.task.text), (["charge"] * 2, "Wait. Done."))
 
+    async def test_a_step_does_not_run_again_because_its_child_s_stream_is_unavailable(self):
+        async def events(_path, after):
+            yield "stream.joined", {"seq": 0, "truncated": False}
+            yield "stream.chunk", {"seq": int(after) + 1, "content": f"After {after}. "}
+            if after == "0":
+                raise Unavailable("no node answers")
+            yield "stream.done", {}
+
+        async def tool(task):
+            await task.call("writer", "x", stream=True)
+
+        async def order(task):
+            await task.step("tool", tool, task)
+
+        self.task.events = events
+        with mock.patch.object(relay, "_FIRST_CHECK_SECONDS", 0.01):
+            ending = await self.task.attempt(order)
+        self.assertEqual((ending, self.task.text), ("complete", "After 0. After 1. "))
+
     async def test_an_asyncio_timeout_wakes_the_task(self):
         async def tool(task):
             with contextlib.suppress(asyncio.TimeoutError):
@@ -101,10 +121,12 @@ class ChangedOutput(HandlerTest):
         self.assertEqual(await self.endings(answer, 3), ["release", "release", "complete"])
         self.assertEqual(self.task.text, "Draft 2. Signed. End.")
 
-    async def test_output_that_is_only_split_differently_is_the_same(self):
+    async def test_output_that_is_only_split_or_ordered_differently_is_the_same(self):
         async def answer(task):
             for text in ["Dra", "ft. "] if task.attempt == 1 else ["Draft. "]:
                 await task.write(text)
+            size = {"x": 1, "y": 2} if task.attempt == 1 else {"y": 2, "x": 1}
+            await task.part({"type": "data", "name": "size", "data": size})
             await task.step("sign", task.write, "Signed.")
             await self.pause(task)
 
@@ -145,8 +167,11 @@ class SilentRepeats(HandlerTest):
                 )
 
     async def test_a_steps_key_is_the_same_after_its_record_is_lost(self):
+        async def key_of(task, _changing_argument):
+            return await task.idempotency_key()
+
         async def order(task):
-            self.effects.append(await task.step("charge", task.idempotency_key))
+            self.effects.append(await task.step("charge", key_of, task, uuid.uuid4().hex))
 
         for seed in ("first", "first", "second"):
             await StoredTask(seed).attempt(order)
@@ -171,6 +196,34 @@ class SilentRepeats(HandlerTest):
         self.task.view["input"] = {"number": 7}
         await self.endings(with_type(order, TaskType("order", Order)), 2)
         self.assertEqual(self.effects[0], self.effects[1])
+
+    async def test_a_restored_default_does_not_count_as_sent(self):
+        class Line(pydantic.BaseModel):
+            reference: str = pydantic.Field(default_factory=lambda: uuid.uuid4().hex)
+
+        class Patch(pydantic.BaseModel):
+            lines: list[Line]
+            cents: Annotated[int, pydantic.AfterValidator(lambda euros: euros * 100)] = 5
+
+        async def update(task, patch):
+            self.effects.append((patch.model_dump(), patch.model_dump(exclude_unset=True)))
+            await task.step("save", lambda: None)
+            await self.pause(task)
+
+        self.task.view["input"] = {"lines": [{}]}
+        await self.endings(with_type(update, TaskType("update", Patch)), 2)
+        self.assertEqual(self.effects[0], self.effects[1])
+
+    async def test_a_typed_undo_runs_without_an_input_if_the_result_has_another_type(self):
+        async def refund(task, order):
+            self.effects.append(order and order.number)
+
+        for result in ({"number": 7}, "ch_1"):
+            task = StoredTask()
+            undoing = {"step": "charge", "key": "k", "finished": True, "result": result}
+            task.view["outcome"] = {"task_id": "order", "status": "failed", "undoing": undoing}
+            await task.attempt(with_type(refund, TaskType("refund", Order)))
+        self.assertEqual(self.effects, [7, None])
 
     async def test_a_field_that_the_input_s_schema_lacks_is_not_stored(self):
         class Job(pydantic.BaseModel, extra="allow"):
@@ -319,8 +372,11 @@ class SilentRepeats(HandlerTest):
             return {"id": "message"}
 
         self.task.request = slow_request
-        endings = await self.endings(order, 2)
-        self.assertEqual((endings, len(self.effects)), (["release", "strict_stop"], 2))
+        self.assertEqual(await self.task.attempt(order), "release")
+        # This flag keeps the recorded path from expecting the messages.
+        for record in self.task.records.values():
+            record["left_behind"] = True
+        self.assertEqual((await self.task.attempt(order), len(self.effects)), ("strict_stop", 2))
 
     async def test_a_handler_s_log_line_is_stored_after_the_filters(self):
         logging.disable(logging.NOTSET)

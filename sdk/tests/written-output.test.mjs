@@ -2,6 +2,7 @@
 
 import assert from "node:assert/strict";
 import { test } from "node:test";
+import { Unavailable } from "../typescript/dist/client/errors.js";
 import { digest } from "../typescript/dist/worker/replay/digests.js";
 import { park, stopOf, TaskModel } from "./task-model.mjs";
 
@@ -18,10 +19,11 @@ test("output that differs in a replay replaces the stream", async () => {
   assert.deepEqual([(await model.run(handler)).action, model.text], ["complete", "Draft 2. Signed. End."]);
 });
 
-test("output that is only split differently is the same", async () => {
+test("output that is only split differently, or has its keys in another order, is the same", async () => {
   const model = new TaskModel();
   const end = await model.runTwice(async (task) => {
     for (const text of task.attempt === 1 ? ["Dra", "ft. "] : ["Draft. "]) await task.write(text);
+    await task.part({ type: "data", name: "size", data: task.attempt === 1 ? { x: 1, y: 2 } : { y: 2, x: 1 } });
     await park(task);
   });
   assert.deepEqual([end.action, model.text], ["complete", "Draft. "]);
@@ -116,3 +118,20 @@ for (const [where, wrap] of Object.entries({
     assert.equal(model.record("tool")?.tries ?? 1, 1);
   });
 }
+
+test("a step does not run again because its child's stream is unavailable", async () => {
+  const model = new TaskModel();
+  const child = { id: "child", capability: "writer", status: "completed", output: "", completed_at: "" };
+  model.routes.children = () => [{ child: { ...child, status: "pending" } }];
+  model.routes.child = () => ({ status: "in_progress" });
+  model.routes.events = async function* (_path, after) {
+    yield { event: "stream.joined", seq: 0 };
+    yield { event: "stream.chunk", seq: Number(after) + 1, content: `After ${after}. ` };
+    if (after === "0") throw new Unavailable("no node answers");
+    model.attempt.outcomes.childEnded(child);
+    yield { event: "stream.done" };
+  };
+
+  const end = await model.run((task) => task.step("tool", () => task.call("writer", "x", { stream: true })));
+  assert.deepEqual([end.action, model.text], ["complete", "After 0. After 1. "]);
+});

@@ -42,7 +42,10 @@ async function assertStopped(task, code) {
 async function parkedBeforeDeploy(project, scripts, fields) {
   const old = await project.worker(ONE_SLOT);
   const tasks = await Promise.all(scripts.map((script) => project.submit([...script, WAIT, noting("after")], fields)));
-  for (const task of tasks) await project.parked(task);
+  for (const task of tasks) {
+    await until("it waits for the event", async () => (await project.record(task)).waiting_for?.includes("event"));
+    await project.parked(task);
+  }
   await old.kill("SIGTERM");
   for (const task of tasks) await task.notify("go");
   return tasks;
@@ -91,6 +94,14 @@ export const REPLAY_CASES = {
     const task = await project.submit(replaced(noting("charge")));
     await assertStopped(task, "step_not_replayed");
     assert.deepEqual(project.notes(task), ["charge"]);
+  },
+
+  async "a step's next try can defer another cleanup before it reaches its recorded steps"(projects) {
+    const project = await projects.withWorker();
+    const body = [["refer", "defer", "time", []], noting("prepare"), ["first", [["retry", 0]]]];
+    const task = await project.submit([step("sandbox", ...body)]);
+    await task.result();
+    assert.deepEqual(project.notes(task), ["prepare"]);
   },
 
   async "a step that waits runs once, although its task is parked and gives its slot back"(projects) {
@@ -160,6 +171,15 @@ export const REPLAY_CASES = {
     );
     const [[call], [answered]] = [await partsOf(task, "tool_call"), await partsOf(task, "answer")];
     assert.ok(call.seq < answered.seq, "readers get the approval's call before the answer");
+  },
+
+  async "a branch that listens for messages lets another branch restart the stream"(projects) {
+    const project = await projects.withWorker(ONE_SLOT);
+    const restarting = ["catch", [step("bad", ["write", "Bad."], step("inner"), ["throw", "no"])], []];
+    const work = [restarting, step("good", ["write", "Good."])];
+    const task = await project.submit([["race", ["stop", [["message"]]], ["work", work]]]);
+    await until("it completes", async () => (await task.get()).status === "completed", 15_000);
+    assert.equal(await textOf(task), "Good.");
   },
 
   async "a kept task takes back a failed step's text, although it is parked twice before it writes"(projects) {
@@ -246,6 +266,15 @@ export const REPLAY_CASES = {
     assert.equal((await inStep.get()).error?.type, "replay_diverged");
   },
 
+  async "a step's next try may write other text before its question"(projects) {
+    const project = await projects.withWorker(ONE_SLOT);
+    const flaky = ["once", "draft", [["throw", "no"]]];
+    const body = [["writeWith", "draft", "time"], noting("save"), flaky, ["approve", "Send?", "send", 1]];
+    const task = await project.submit([["stepWith", { name: "tool", retries: 1, backoffMs: 1 }, body]]);
+    const [draft] = await task.result();
+    assert.deepEqual([await textOf(task), project.notes(task)], [`${draft} `, ["save"]]);
+  },
+
   async "an approval does not cover text that differs from what the person saw"(projects) {
     const project = await projects.withWorker(ONE_SLOT);
     const task = await project.submit([["writeWith", "draft", "time"], ["approve", "Send?", "send"], noting("mail")]);
@@ -306,6 +335,47 @@ export const HOLD_CASES = {
     await Promise.all(tasks.map((task) => task.result()));
     assert.deepEqual(project.notes(...tasks).sort(), [...tasks.map(() => "after"), "charge"]);
     assert.equal((await project.children(tasks[0])).length, 1);
+  },
+
+  async "other text before a question inside a finished step or race holds the task"(projects) {
+    const project = await projects.fresh();
+    const draft = ["writeWith", "draft", "release"];
+    const approve = ["approve", "Send?", "send", 1];
+    const tasks = await parkedBeforeDeploy(project, [
+      [draft, step("ask", step("inner", approve))],
+      [draft, ["race", ["answer", [approve]], ["late", [["sleep", 600_000]]]]],
+    ]);
+
+    const deployed = await project.worker(NEW_RELEASE);
+    const holds = await Promise.all(tasks.map(holdOf));
+    assert.deepEqual([holds.map(({ step }) => step), project.notes(...tasks)], [["ask", "answer"], []]);
+
+    await rollBack(project, deployed);
+    await Promise.all(tasks.map((task) => task.result()));
+  },
+
+  async "a step with another id, or a reworded question, holds a sequential handler before it acts"(projects) {
+    const project = await projects.fresh();
+    const charge = (id) => [["stepWith", { name: "charge", id }, [["note", "charge"]]]];
+    const ask = (prompt) => [["ask", prompt, "yes", 1]];
+    const tasks = await parkedBeforeDeploy(project, [
+      [["byRelease", charge("1"), charge("order-1")]],
+      [["byRelease", ask("Pay?"), ask("Pay now?")], noting("charge")],
+    ]);
+
+    await project.worker(NEW_RELEASE);
+    await Promise.all(tasks.map(holdOf));
+    const { records } = await project.get(`/tasks/${tasks[1].id}/records`);
+    assert.deepEqual(project.notes(...tasks), ["charge", "charge"]);
+    assert.equal(records.filter(({ kind }) => kind === "question").length, 1);
+  },
+
+  async "a renamed step holds its task although a parallel step needed two tries"(projects) {
+    const project = await projects.fresh();
+    const flight = ["stepWith", { name: "flight", retries: 1, backoffMs: 300 }, [["once", "a", [["throw", "no"]]]]];
+    const [task] = await parkedBeforeDeploy(project, [[["all", [flight], [["pause", 100], RENAMED]]]]);
+    await project.worker(NEW_RELEASE);
+    assert.deepEqual([(await holdOf(task)).step, project.notes(task)], ["charge", ["charge"]]);
   },
 
   async "a deploy that raises before the recorded steps holds its tasks, unless the error is fatal"(projects) {

@@ -558,7 +558,7 @@ class AsyncClient(MarketplaceClient, ChannelClient):
         on_progress: Callable[[BulkResult], object] | None = None,
         **filter: Unpack[TaskFilter],
     ) -> BulkResult:
-        """Retries, cancels or answers every task of this client that matches the filter.
+        """Retries, cancels, releases or answers every task of this client that matches the filter.
 
         It is safe to call `bulk` again with the same arguments.
 
@@ -678,7 +678,7 @@ class AsyncClient(MarketplaceClient, ChannelClient):
         response = await self._api.get_envelope("/api/v1/usage", **fields)
         if response.get("incomplete"):
             log.warning(
-                "The usage totals may be too low, because tasks with usage on these days have been deleted."
+                "The usage totals may be too low, because Muster no longer has the details of some usage on these days."
             )
         return list(response["data"])
 

@@ -58,6 +58,10 @@ class RaisedCopy:
         )
 
 
+def belongs_to_one_try(key: str, scope_key: str) -> bool:
+    return bool(scope_key and _CLEANUP_KEY.match(key, len(scope_key) + 1))
+
+
 def _has_child(record: Record) -> bool:
     """Returns whether the record of a call, or of the step that starts a child, may stand for a child task."""
     if record["kind"] == "step":
@@ -65,28 +69,45 @@ def _has_child(record: Record) -> bool:
     return record["status"] != "withdrawn" and "rejected" not in state_of(record)
 
 
+def _precedes_every_failure(record: Record, rerun_names: set[str], stored: Records) -> bool:
+    """Returns whether the record would have stopped the task with `step_after_failure`, had it followed a failure."""
+    return (
+        stored.format_of(record["key"]) >= 2
+        and record["kind"] in ("step", "call")
+        and record["status"] == "completed"
+        and not state_of(record).get("reverses_nothing")
+        and record["name"] not in rerun_names
+    )
+
+
 def _expected_records(records: Sequence[Record], stored: Records) -> Iterator[Record]:
     """Yields the records that a replay of unchanged code is certain to reach.
 
-    An operation that runs again may end differently. Whatever began before its new outcome belongs to an
-    earlier try, for example to an `except` block. The same holds after an operation that a retry has dropped.
+    An operation that runs again may end differently. Whatever began between its failure and its new outcome belongs
+    to an earlier try, for example to an `except` block. The same holds after an operation that a retry has dropped.
     """
+    # The `began` of the first operation that runs again, and the `order` of the last new outcome.
+    rerun_began = 0
     horizon: float = 0
+    rerun_names: set[str] = set()
     for record in records:
+        began = record.get("began", 0)
+        is_parallel = began == rerun_began or _precedes_every_failure(record, rerun_names, stored)
         follows_gap = not record.get("attempt") and record["number"] > stored.first_gap
         # A cleanup ran between catching an error and raising it again. The next try may not get that error.
         follows_error = record.get("cleanup") or state_of(record).get("optional")
-        is_current = record.get("began", 0) >= horizon and not follows_gap and not follows_error
+        is_current = (began >= horizon or is_parallel) and not follows_gap and not follows_error
         runs_again = record["status"] in ("failed", "pending")
         # Changed code may replace a failed step, unless that would repeat the work inside it.
         has_work = runs_again and stored.has_completed_work(record["key"])
         if is_current and (is_finished(record) or is_open(record) or has_work):
             yield record
 
-        if runs_again:
-            horizon = math.inf
-        elif record.get("tries", 1) > 1:
-            horizon = max(horizon, record.get("order", math.inf))
+        if runs_again or record.get("tries", 1) > 1:
+            if began >= horizon:
+                rerun_began = began
+            horizon = math.inf if runs_again else max(horizon, record.get("order", math.inf))
+            rerun_names.add(record["name"])
 
 
 class RecordedPath:
@@ -101,14 +122,17 @@ class RecordedPath:
             if record["kind"] != "message"
             and not record.get("left_behind")
             and not record["key"].startswith(STARTED_PREFIX)
-            and not (scope_key and _CLEANUP_KEY.match(record["key"], len(scope_key) + 1))
+            and not belongs_to_one_try(record["key"], scope_key)
         ]
-        # Whether a recorded operation began before the previous one had ended.
-        self.has_overlapped = any(
-            later.get("began", 0) < earlier.get("order", math.inf) for earlier, later in pairwise(records)
-        )
+        # The kinds and names of the operations that ran at the same time as another one.
+        self._parallel_names = {
+            (record["kind"], record["name"])
+            for earlier, later in pairwise(records)
+            if later.get("began", 0) < earlier.get("order", math.inf)
+            for record in (earlier, later)
+        }
+        self.has_overlapped = bool(self._parallel_names)
         self._name_start = len(scope_key) + 1
-        self._names = {(record["kind"], record["name"]) for record in records}
         # The records that the try must still reach, by key.
         self._expected = {record["key"]: record for record in _expected_records(records, stored)}
         self._initially_expected = set(self._expected)
@@ -203,8 +227,8 @@ class RecordedPath:
         """Returns whether an unreached step has this name and these arguments."""
         return any(key in self._expected for key in self._steps_by_work.get((name, digest), ()))
 
-    def has_name(self, kind: str, name: str) -> bool:
-        return (kind, name) in self._names
+    def has_run_in_parallel(self, kind: str, name: str) -> bool:
+        return (kind, name) in self._parallel_names
 
     def _owes(self, copy: RaisedCopy, kind: str = "", name: str = "") -> bool:
         if copy.owed_next:

@@ -77,7 +77,7 @@ class RecordState(TypedDict, total=False):
     idempotency_key: str
     reverses_nothing: bool  # The step may run between a failure and its next try.
     optional: bool  # The step ran just before its try failed, and a replay need not reach it.
-    written: str  # For a question, the digest of the output that its enclosing scopes wrote before it.
+    written: str  # For a question or a step around one, the digest of the output before it.
     defaults: list[tuple[list[str | int], Any]]  # In the first record, the typed input's defaults by path.
     is_stream_outdated: bool  # In the handler's record: the next attempt must restart the whole stream.
     cancelled_after: float  # The seconds after which the operation was cancelled from outside.
@@ -90,6 +90,7 @@ class RecordState(TypedDict, total=False):
     pull: int  # The number of the batch in which a `map` yielded the child's result.
     started: str  # The requests of the children that a graph's nodes started, as JSON text.
     context_changes: str  # What an agent's step changed in its context, as JSON text.
+    node_marks: str  # The keys of the realtime messages that a graph's nodes have sent, as JSON text.
     corrected: str  # The parts and the result that a graph's step saved for its next try, as JSON text.
     text: str | None  # The text of a child that has ended. Only records from a checkpoint have it.
 

@@ -519,8 +519,11 @@ impl Step {
         // Output that the failed try has already streamed must be discarded before the next try.
         // Readers do so only when the task gets a new claim.
         let needs_new_claim = attempt.change(|state| {
-            let needs_new_claim = state.replay.restart(key);
-            state.replay.scope_mut(key).failures += u32::from(!error.is_retry_later());
+            let mut needs_new_claim = state.replay.restart(key);
+            if !error.is_retry_later() {
+                state.replay.scope_mut(key).failures += 1;
+                needs_new_claim |= state.replay.restart_before_next_try(key);
+            }
             let at = state
                 .replay
                 .races
@@ -720,8 +723,11 @@ pub(crate) async fn idempotency_key(attempt: &Attempt) -> Result<String> {
 
 async fn idempotency_key_of(attempt: &Attempt, step: &str) -> Result<String> {
     let key = attempt.change(|state| {
+        // If the records are lost, an unordered step may get the record key of another.
+        let is_unordered = state.replay.is_unordered(step);
         let scope = state.replay.scope_mut(step);
-        let derive = || derive_key(&attempt.key_seed, step, scope.identity.digest.as_deref());
+        let arguments = scope.identity.digest.as_deref().filter(|_| is_unordered);
+        let derive = || derive_key(&attempt.key_seed, step, arguments);
         let key = scope.idempotency_key.get_or_insert_with(derive).clone();
         state.replay.record(step, RecordStatus::Running);
         key

@@ -43,11 +43,11 @@ struct ChildrenOfTarget {
 /// Records are identified by their numbers.
 #[derive(Default)]
 pub struct RecordedPath {
-    /// Whether a recorded operation began before the previous one had ended.
-    pub has_overlapped: bool,
+    has_records: bool,
     /// The offset in a record's key at which the operation's own name starts.
     name_start: usize,
-    names: HashSet<(RecordKind, String)>,
+    /// The kinds and names of the operations that ran at the same time as another one.
+    parallel_names: HashSet<(RecordKind, String)>,
     /// The records that a replay of unchanged code is certain to reach.
     expected: HashSet<u32>,
     /// The names of the expected steps and calls that the try has yet to reach, and that have or may
@@ -66,28 +66,28 @@ impl RecordedPath {
             name_start: scope.len() + 1,
             ..Self::default()
         };
-        // Each try of a step may create a resource of its own, and defer or withdraw its cleanup.
-        let belongs_to_try = |record: &Record| {
-            let name = record.key.get(scope.len() + 1..).unwrap_or_default();
-            let is_cleanup = name.starts_with("step:defer ") || name.starts_with("step:withdraw ");
-            scope != ROOT && is_cleanup && name.contains('@')
-        };
         let is_on_path = |record: &&Record| {
             record.kind != RecordKind::Message
                 && !record.left_behind
                 && !record.key.starts_with(STARTED_KEY_PREFIX)
-                && !belongs_to_try(record)
+                && !belongs_to_one_try(&record.key, scope)
         };
 
-        // An operation that runs again may end differently. Whatever began before its new outcome
-        // belongs to an earlier try, for example to code that handled the failure.
+        // An operation that runs again may end differently. Whatever began between its failure and
+        // its new outcome belongs to an earlier try. These are the `began` of the first such
+        // operation, and the `order` of the last new outcome.
+        let mut rerun_began = 0;
         let mut horizon = 0;
-        let mut previous_order = 0;
+        let mut rerun_names = HashSet::new();
+        let mut previous: Option<&Record> = None;
         for record in records.inside(scope).filter(is_on_path) {
             let follows_gap =
                 record.attempt == 0 && records.first_gap.is_some_and(|gap| record.number > gap);
             let follows_error = record.cleanup || record.state.is_optional;
-            let is_current = record.began >= horizon && !follows_gap && !follows_error;
+            let is_parallel = record.began == rerun_began
+                || precedes_every_failure(record, &rerun_names, records);
+            let is_current =
+                (record.began >= horizon || is_parallel) && !follows_gap && !follows_error;
             let runs_again = matches!(record.status, RecordStatus::Failed | RecordStatus::Pending);
             // Changed code may replace a failed step, unless that would repeat the work inside it.
             let has_work = runs_again && records.has_completed_work(&record.key);
@@ -98,13 +98,24 @@ impl RecordedPath {
                 records.oldest_format.is_some(),
             );
 
+            if let Some(earlier) = previous.replace(record)
+                && earlier.order.is_none_or(|order| record.began < order)
+            {
+                let names = [earlier, record].map(|record| (record.kind, record.name.clone()));
+                path.parallel_names.extend(names);
+            }
+
             let order = record.order.unwrap_or(u32::MAX);
-            path.has_overlapped |= record.began < previous_order;
-            previous_order = order;
-            if runs_again {
-                horizon = u32::MAX;
-            } else if record.tries > 1 {
-                horizon = horizon.max(order);
+            if runs_again || record.tries > 1 {
+                if record.began >= horizon {
+                    rerun_began = record.began;
+                }
+                horizon = if runs_again {
+                    u32::MAX
+                } else {
+                    horizon.max(order)
+                };
+                rerun_names.insert(record.name.as_str());
             }
         }
 
@@ -112,7 +123,7 @@ impl RecordedPath {
     }
 
     fn add(&mut self, record: &Record, is_expected: bool, has_old_format: bool) {
-        self.names.insert((record.kind, record.name.clone()));
+        self.has_records = true;
         if is_expected {
             self.expected.insert(record.number);
             if matches!(record.kind, RecordKind::Step | RecordKind::Call)
@@ -136,7 +147,7 @@ impl RecordedPath {
 
     /// Returns true if the scope had no records, so that no operation can contradict them.
     pub fn is_empty(&self) -> bool {
-        self.names.is_empty()
+        !self.has_records
     }
 
     /// Counts an operation, and returns the value of `state.next` that identifies the operation.
@@ -214,8 +225,12 @@ impl RecordedPath {
             .is_some_and(|children| !children.unmatched.is_empty())
     }
 
-    pub fn has_name(&self, kind: RecordKind, name: &str) -> bool {
-        self.names.contains(&(kind, name.to_owned()))
+    pub fn has_overlapped(&self) -> bool {
+        !self.parallel_names.is_empty()
+    }
+
+    pub fn has_run_in_parallel(&self, kind: RecordKind, name: &str) -> bool {
+        self.parallel_names.contains(&(kind, name.to_owned()))
     }
 
     pub fn has_skipped(&self, record: &Record) -> bool {
@@ -225,6 +240,23 @@ impl RecordedPath {
     pub fn skipped_effects(&self) -> Vec<String> {
         self.unreached_effects.values().cloned().collect()
     }
+}
+
+/// Each try of a step may create a resource of its own, and defer or withdraw its cleanup.
+pub fn belongs_to_one_try(key: &str, scope: &str) -> bool {
+    let name = key.get(scope.len() + 1..).unwrap_or_default();
+    let is_cleanup = name.starts_with("step:defer ") || name.starts_with("step:withdraw ");
+    scope != ROOT && is_cleanup && name.contains('@')
+}
+
+/// Returns whether the record would have stopped the task with `step_after_failure`, had it followed
+/// a failure.
+fn precedes_every_failure(record: &Record, rerun_names: &HashSet<&str>, records: &Records) -> bool {
+    records.old_format(&record.key).is_none()
+        && matches!(record.kind, RecordKind::Step | RecordKind::Call)
+        && record.status == RecordStatus::Completed
+        && !record.state.reverses_nothing
+        && !rerun_names.contains(record.name.as_str())
 }
 
 /// Returns whether the record of a call, or of a step that starts a child, may stand for a child.

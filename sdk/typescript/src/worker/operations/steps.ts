@@ -474,12 +474,14 @@ export async function retryOrThrow(attempt: Attempt, scope: Scope, error: unknow
 
   const until = replay.now() + Math.round(delayMs);
   if (!(error instanceof RetryLater)) scope.state.failures = failures + 1;
+  const restartsStream =
+    !(error instanceof RetryLater) && replay.written.restartBeforeNextTry(scope, replay.unrepeatableSteps);
   const state = { until, ...(scope.participant && { at: scope.participant.position(until).time }) };
   replay.record(scope, { status: "waiting", error: errorToJson(error), state });
   await attempt.save(scope);
 
   if (!(error instanceof RetryLater && isStalled(attempt))) await extendDeadline(attempt, delayMs);
-  await backOff(attempt, scope, until, hasUnfinished);
+  await backOff(attempt, scope, until, hasUnfinished || restartsStream);
 }
 
 async function backOff(attempt: Attempt, scope: Scope, until: number, needsNewAttempt: boolean): Promise<void> {
@@ -508,9 +510,11 @@ export async function idempotencyKey(attempt: Attempt): Promise<string> {
 }
 
 /** Returns a UUID that stays the same even if the server loses the task's records. */
-function deriveKey({ keySeed }: Attempt, { key, operation }: Scope): string {
+function deriveKey({ keySeed }: Attempt, { key, operation, matchGroup }: Scope): string {
+  // If the records are lost, an unordered step may get the record key of another.
+  const argumentDigest = matchGroup?.matcher.isUnordered ? operation.digest : undefined;
   const hex = createHash("sha256")
-    .update(JSON.stringify([keySeed, key, operation.digest]))
+    .update(JSON.stringify([keySeed, key, argumentDigest]))
     .digest("hex");
   return hex.replace(/^(.{8})(.{4})(.{3})(.{3})(.{12}).*/, "$1-$2-4$3-8$4-$5");
 }

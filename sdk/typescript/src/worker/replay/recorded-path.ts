@@ -48,6 +48,13 @@ function namesChild({ kind, status, state }: StepRecord): boolean {
   return kind === "call" && status !== "withdrawn" && !state?.rejected;
 }
 
+/** Whether the record would have stopped the task with `step_after_failure`, had it followed a failure. */
+function precedesEveryFailure(record: StepRecord, rerunNames: Set<string>, records: Records): boolean {
+  const { key, name, status, state } = record;
+  const mayReverseWork = isWork(record) && status === "completed" && !state?.reverses_nothing;
+  return records.formatAt(key) >= 2 && mayReverseWork && !rerunNames.has(name);
+}
+
 function divergence({ name, number, error }: StepRecord): ReplayDiverged {
   const type = isFields(error) && typeof error.type === "string" ? error.type : "an error";
   return new ReplayDiverged(
@@ -59,8 +66,8 @@ function divergence({ name, number, error }: StepRecord): ReplayDiverged {
 }
 
 export class RecordedPath {
-  /** Whether any two siblings ran in parallel. */
-  readonly hasOverlap: boolean;
+  /** The names of the siblings that ran at the same time as another one. */
+  readonly #parallelNames = new Set<string>();
   readonly #expectedKeys = new Set<string>();
   /** The expected siblings that this try has not reached, by key. */
   readonly #unreached = new Map<string, StepRecord>();
@@ -72,7 +79,6 @@ export class RecordedPath {
   readonly #unreachedChildren = new Map<string, Set<string>>();
   /** In a task with old records, the children that are still expected, by their target prefix, newest first. */
   readonly #childrenInOrder = new Map<string, StepRecord[]>();
-  readonly #recordedNames = new Set<string>();
   /** The copies that still owe the operation which their record names in `state.next`, by that name. */
   readonly #copiesByNext = new Map<string, ThrownCopy[]>();
   #copiesOwingAll: ThrownCopy[] = [];
@@ -86,32 +92,44 @@ export class RecordedPath {
       .filter(
         ({ key, kind, left_behind }) => !left_behind && kind !== "message" && !key.startsWith(STARTED_CHILD_PREFIX),
       );
-    this.hasOverlap = siblings.some(
-      ({ began = 0, state }, index) =>
-        state?.is_parallel || (index > 0 && began < (siblings[index - 1]?.order ?? Infinity)),
-    );
+    for (const [index, later] of siblings.entries()) {
+      const earlier = siblings[index - 1];
+      const overlaps = earlier && (later.began ?? 0) < (earlier.order ?? Infinity);
+      if (overlaps) this.#parallelNames.add(pathNameOf(earlier));
+      if (overlaps || later.state?.is_parallel) this.#parallelNames.add(pathNameOf(later));
+    }
 
-    // An operation that began before the `horizon` belongs to an earlier try of a step that has since run again.
+    // An operation that runs again may end differently. Whatever began between its failure and its new outcome belongs
+    // to an earlier try. These are the `began` of the first such operation, and the `order` of the last new outcome.
+    let rerunBegan = 0;
     let horizon = 0;
+    const rerunNames = new Set<string>();
     for (const record of siblings) {
       const { key, status, state, cleanup, began = 0, attempt, number, tries = 1, order = Infinity } = record;
       const belongsToOneTry = NESTED_CLEANUP_KEY.test(key);
       const mayFollowError = cleanup || state?.optional;
       // A retry drops records, and the copies above such a gap may never be reached.
       const followsGap = attempt === 0 && number > records.firstGap;
-      const isCurrent = began >= horizon && !mayFollowError && !followsGap;
+      const isParallel = began === rerunBegan || precedesEveryFailure(record, rerunNames, records);
+      const isCurrent = (began >= horizon || isParallel) && !mayFollowError && !followsGap;
       const runsAgain = status === "failed" || status === "pending";
       // Changed code may replace a failed step, unless that would repeat the work inside it.
       const hasWork = runsAgain && records.hasCompletedWork(key);
       if (isCurrent && !belongsToOneTry && (isFinished(record) || isOpen(record) || hasWork)) this.#expect(record);
 
-      if (runsAgain) horizon = Infinity;
-      else if (tries > 1) horizon = Math.max(horizon, order);
+      if (runsAgain || tries > 1) {
+        if (began >= horizon) rerunBegan = began;
+        horizon = runsAgain ? Infinity : Math.max(horizon, order);
+        rerunNames.add(record.name);
+      }
 
-      this.#recordedNames.add(pathNameOf(record));
       if (namesChild(record) && !belongsToOneTry) this.#addChild(record, records.lowestFormat < FORMAT);
     }
     for (const children of this.#childrenInOrder.values()) children.reverse();
+  }
+
+  get hasOverlap(): boolean {
+    return this.#parallelNames.size > 0;
   }
 
   get hasSkippedEffects(): boolean {
@@ -172,11 +190,13 @@ export class RecordedPath {
     return Boolean(this.#unreachedChildren.get(targetPrefix)?.size);
   }
 
-  /** Whether a new operation may belong to a loop that visits its items in another order. */
-  mayBeOtherItem(operation: Operation): boolean {
+  /** Whether a new operation belongs to this try alone, or perhaps to branches that take turns in another order. */
+  mayBeOtherItem(operation: Operation, key: string): boolean {
+    if (NESTED_CLEANUP_KEY.test(key)) return true;
+
     const { kind, recognition, digest = PARTIAL } = operation;
     const name = nameOnPath(operation);
-    if (!this.#recordedNames.has(name) || (kind === "step" && recognition === "step")) return false;
+    if (!this.#parallelNames.has(name) || (kind === "step" && recognition === "step")) return false;
     if (kind !== "step" || digest.startsWith(PARTIAL)) return true;
 
     // With the arguments of a recorded step, this is the same work under another id.

@@ -4,10 +4,11 @@
 // then, the stream is *outdated*. The next attempt makes readers discard all output, and sends it again.
 //
 // A person may have answered a question because of the output before it. So a question's record has a digest too, and a
-// replay that differs from it stops.
+// replay that differs from it stops. A replay does not enter a finished step, so the steps around the question have
+// such digests as well.
 
 import { ReplayDiverged } from "../errors.js";
-import { digest, TextDigest } from "./digests.js";
+import { digest, sortedJson, TextDigest } from "./digests.js";
 import type { Output } from "./outbox.js";
 import { isFinished, type Records, ROOT, type StepRecord } from "./records.js";
 import type { Scope } from "./scope.js";
@@ -17,15 +18,24 @@ function contentOf(output: Output): string {
   if (output.type === undefined) return String(output.chunk.content);
   if (output.type === "text" || output.type === "reasoning") return output.text ?? "";
   // Only live readers get a transient part.
-  return output.type === "data" && output.transient ? "" : JSON.stringify(output);
+  return output.type === "data" && output.transient ? "" : sortedJson(output);
 }
 
-function otherOutput(question: string): ReplayDiverged {
+function otherOutput(name: string): ReplayDiverged {
   return new ReplayDiverged(
-    `the output before the question '${question}' differs from what the person saw. If the output can vary, as a ` +
+    `the output before '${name}' differs from what the person who was asked saw. If the output can vary, as a ` +
       "model's response does, produce it in a step of its own",
-    question,
+    name,
   );
+}
+
+const writtenBefore = ({ path }: Scope): string => digest(path.slice(0, -1).map(({ writtenDigest }) => writtenDigest));
+
+/** Stores the digests for a question and the steps around it. A replay enters a race, so a race needs none. */
+function coverPath({ path }: Scope): void {
+  for (const outer of path.slice(1)) {
+    if (outer.operation.kind !== "race") outer.state.written = writtenBefore(outer);
+  }
 }
 
 export class WrittenOutput {
@@ -85,18 +95,38 @@ export class WrittenOutput {
    * Throws if the question was asked after other output, or if the restart would repeat a step around the question.
    */
   checkQuestion(scope: Scope, record: StepRecord | undefined, unrepeatableSteps: Set<Scope>): boolean {
-    const enclosing = scope.path.slice(0, -1);
-    const written = digest(enclosing.map(({ writtenDigest }) => writtenDigest));
     if (record?.status === "waiting" || isFinished(record)) {
-      if ((record.state?.written ?? written) !== written) throw otherOutput(record.name);
+      this.checkSeen(scope, record);
       return false;
     }
 
+    const enclosing = scope.path.slice(0, -1);
     for (const outer of enclosing) this.settleMark(outer);
     if (this.#hasUnseenOutput && enclosing.some((outer) => unrepeatableSteps.has(outer)))
       throw otherOutput(scope.label);
-    scope.state.written = written;
+    coverPath(scope);
     return this.#hasUnseenOutput;
+  }
+
+  /** Throws if the recorded question, or one inside the recorded step, was asked after other output. */
+  checkSeen(scope: Scope, { name, state }: StepRecord): void {
+    if (!state?.written) return;
+    if (state.written !== writtenBefore(scope)) throw otherOutput(name);
+    coverPath(scope);
+  }
+
+  /**
+   * Outdates the stream if a failed try has left final output, and returns whether it has done so. The next try may
+   * write something else. Once that try has begun, a restart would repeat its work, so the try could ask no question.
+   */
+  restartBeforeNextTry(step: Scope, unrepeatableSteps: Set<Scope>): boolean {
+    const records = this.#records;
+    const leavesOutput = ([key, mark]: [string, string]): unknown =>
+      `${key}/`.startsWith(`${step.key}/`) && !isFinished(records.get(key)) && records.writtenBefore.get(mark);
+    if (!records.marks.entries().some(leavesOutput)) return false;
+    if (step.path.some((outer) => unrepeatableSteps.has(outer))) return false;
+    this.markOutdated();
+    return true;
   }
 
   markOutdated(): void {

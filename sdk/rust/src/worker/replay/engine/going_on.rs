@@ -12,7 +12,9 @@ use std::mem::take;
 use super::Replay;
 use crate::error::{Error, Result};
 use crate::worker::replay::matching::RecordMatcher;
-use crate::worker::replay::recorded_path::{NEXT_RETURN, NEXT_WRITE, RecordedPath};
+use crate::worker::replay::recorded_path::{
+    NEXT_RETURN, NEXT_WRITE, RecordedPath, belongs_to_one_try,
+};
 use crate::worker::replay::records::{ROOT, Record, RecordKind, RecordStatus, STARTED_KEY_PREFIX};
 use crate::worker::replay::scope::{MatchBy, OperationIdentity, Wait};
 use crate::worker::replay::stops;
@@ -176,6 +178,7 @@ impl Replay {
 
         (scope.is_restored || has_no_path)
             && !scope.identity.is_question()
+            && scope.written_before_question.is_none()
             && parent.caught_failures.is_empty()
             && self.partial_outputs.is_empty()
             && !self.is_stream_outdated()
@@ -296,20 +299,23 @@ impl Replay {
             return Err(copy.divergence.clone());
         }
 
-        // The operation may belong to a loop that visits its items in another order. A step then
-        // needs an id.
-        let may_be_other_item = path.has_name(identity.kind, name)
+        // The operation may belong to parallel branches that take turns in another order. A step
+        // then needs an id.
+        let may_be_other_item = path.has_run_in_parallel(identity.kind, name)
             && (identity.kind != RecordKind::Step || identity.match_by == MatchBy::Position);
-        if may_be_other_item {
-            return Ok(());
+        let skipped = if may_be_other_item || belongs_to_one_try(record_key, scope.parent()) {
+            Vec::new()
+        } else {
+            path.skipped_effects()
+        };
+        if !skipped.is_empty() {
+            return Err(stops::step_not_replayed(&skipped));
         }
 
-        let skipped = path.skipped_effects();
-        if skipped.is_empty() {
-            Ok(())
-        } else {
-            Err(stops::step_not_replayed(&skipped))
-        }
+        // A charge or a message that stays unmatched stops the task later anyway, so stop before the
+        // duplicate.
+        let matcher = self.scope(scope.parent()).matchers.get(&identity.name);
+        matcher.map_or(Ok(()), RecordMatcher::check_effects)
     }
 
     /// Fails if the scope has passed on the copy of an error that an earlier attempt had handled.
