@@ -33,5 +33,9 @@ export const BREAKS = {
     "*schedule* has no *warnings* any more",
     "the TypeScript library has no *ScheduleView.warnings any more",
   ],
+  "`StrictStop.add_cause`": [
+    "the Python library has no StrictStop.add_cause any more",
+    "the Python library has no StrictStop.args any more",
+  ],
   "`TaskLogger`": ["the Rust library has no worker::TaskLogger any more"],
 };

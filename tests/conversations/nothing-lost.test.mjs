@@ -109,7 +109,7 @@ describe("a conversation", () => {
     );
   });
 
-  test("an attempt that completes without a chunk takes back unfinished output, unless that was sent to be resumed", async () => {
+  test("an attempt that completes without a chunk takes back unfinished output, or must say whether it resumes", async () => {
     const { fleet, chat, worker } = await chatting();
     for (const [resumes, expected] of [
       [false, "Kept. "],
@@ -121,6 +121,10 @@ describe("a conversation", () => {
       await act(worker, "stream_chunk", first, { content: "Half", resume: resumes });
       await act(worker, "fail", first, { error: "lost", retry: true, retry_in_ms: 0 });
       const second = await worker.next();
+      if (resumes) {
+        await assert.rejects(act(worker, "complete", second), /has written nothing/);
+        await act(worker, "stream_chunk", second, { part: STEP, resume: true });
+      }
       await act(worker, "complete", second);
       assert.equal(textOf((await chat.turns()).at(-1)), expected);
       assert.equal((await chunksOf(fleet, turn)).at(-1).restart, resumes ? undefined : true);

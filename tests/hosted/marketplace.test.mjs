@@ -248,8 +248,8 @@ describe("hosted agents in the marketplace", { concurrency: 2 }, () => {
     await (await until("its host is known", () => hosts.find(({ logs }) => logs.includes(`task ${long.id}`)))).kill();
     const { output, warnings } = await busy.outcome(long, "completed");
     assert.deepEqual([output, warnings], [{ again: true }, undefined]);
-    await becomes(long.contents, ["first", "", "again"]);
-    assert.equal(long.chunks()[1].kind, "restart");
+    await becomes(long.contents, ["first", "again"]);
+    assert.ok(long.stream.names().includes("stream.restart"));
     for (const task of tasks) assert.equal(runsOf(task, hosts), 1);
     await until("the repeat is logged", () => hosts.some(({ logs }) => logs.includes("the event new_message again")));
   });

@@ -421,9 +421,9 @@ export const HOLD_CASES = {
     await old.kill("SIGTERM");
     await Promise.all([caught.notify("tool"), answer(reworded, true)]);
 
-    await project.worker(NEW_RELEASE);
+    const deployed = await project.worker(NEW_RELEASE);
     await Promise.all([caught, reworded].map(holdOf));
-    await project.worker();
+    await rollBack(project, deployed);
     await until("it ends", async () => (await caught.get()).status === "completed", 15_000);
     await reworded.result();
     assert.deepEqual([project.notes(caught), (await partsOf(reworded, "text"))[0].seq], [["charge"], 1]);

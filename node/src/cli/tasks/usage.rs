@@ -72,7 +72,7 @@ pub(crate) async fn run(
     let sums: Vec<Value> = serde_json::from_value(envelope["data"].take())?;
     if envelope["incomplete"] == true {
         output::print_to_stderr(
-            "The totals may be too low, because tasks with usage on these days have been deleted.",
+            "The totals may be too low, because Muster no longer has the details of some usage on these days.",
         );
     }
 

@@ -247,7 +247,8 @@ class Consumer:
         if attempt and attempt.keeping.needs_claim and claim.get("is_kept") and not attempt.has_ended:
             keeper = _consumer_of(attempt)
             keeper._admitted.discard(attempt)
-            self.attempts[attempt] = keeper._kept.pop(attempt, None) or keeper.attempts.pop(attempt)
+            runs = keeper._kept if attempt in keeper._kept else keeper.attempts
+            self.attempts[attempt] = runs.pop(attempt)
             attempt.transport = self
             return attempt.keeping.take_claim(claim)
 

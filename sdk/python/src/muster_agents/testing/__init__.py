@@ -489,7 +489,8 @@ class TestServer:
             if running:
                 while_running()
                 tasks = [
-                    {**task, "status": "in_progress", "waiting": False, "waiting_for": []} for task in running
+                    {**task, "status": "in_progress", "waiting": False, "waiting_for": [], "hold": None}
+                    for task in running
                 ]
                 return False
 
