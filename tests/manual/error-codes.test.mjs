@@ -19,7 +19,7 @@ const CONSTRUCTOR = new RegExp(
 const SEARCHES = [
   ["sdk/python/src", CONSTRUCTOR, "unreachable"],
   ["sdk/typescript/src", CONSTRUCTOR, "unreachable"],
-  ["sdk/rust/src", /\b(?:coded|decode(?:::<T>)?)\(\s*"(\w+)",/g, "replay_diverged"],
+  ["sdk/rust/src", /\b(?:coded|decode(?:::<T>)?)\(\s*"(\w+)",/g, "claim_lost"],
   ["protocol/src", /"type": "([a-z_]+)",\s*"message":/g, "superseded"],
   // The names of timeline events begin with `task_`, and are not errors.
   ["protocol/src/tasks/lifecycle", /const \w+: &str = "(?!task_)([a-z]+_[a-z_]+)";/g, "tries_exhausted"],

@@ -9,6 +9,7 @@ export default {
     ["Continuous backup", "sh sh", "tests/store/files.test.mjs"],
     ["PostgreSQL", "sh sh", "tests/store/restore.test.mjs"],
     ["Snapshots", "sh", "tests/store/restore.test.mjs"],
+    ["What happens to tasks", "sh", "tests/store/restore.test.mjs"],
   ],
   "docs/cluster.md": [
     ["Trying it locally", "sh", "tests/chaos/dev-cluster.test.mjs"],
