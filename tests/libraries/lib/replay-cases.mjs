@@ -66,6 +66,17 @@ export const REPLAY_CASES = {
     await assert.rejects(task.retry(), { code: "invalid_payload", message: /from/ });
   },
 
+  async "a retry whose child succeeds need not reach the notification of the child's failure"(projects) {
+    const project = await projects.withWorker();
+    const notify = ["stepWith", { name: "notify", reversesNothing: true }, [["note", "notify"]]];
+    const child = ["call", "script", [step("book", ["once", "full", [["fatal", "full"]]])]];
+    const task = await project.submit([["rethrow", [child], [notify]], noting("ship")], { tries_max: 1 });
+    await failureOf(task);
+    const retry = await task.retry();
+    await retry.result();
+    assert.deepEqual(project.notes(task, retry), ["notify", "ship"]);
+  },
+
   async "a step that reverses nothing can run between a failure and its next try"(projects) {
     const project = await projects.withWorker();
     const notify = ["stepWith", { name: "notify", reversesNothing: true }, [["note", "notify"]]];

@@ -117,7 +117,7 @@ function expiredWithoutWorker(history, cleanup) {
   if (Date.parse(cleanup.completed_at) - created < DEFAULT_DEADLINE_DAYS * DAY_MS) return false;
 
   const awaitsReport = (snapshot) =>
-    snapshot.at - created < PATIENCE_MS && lostWorkerBefore(history, cleanup.of, snapshot);
+    snapshot.at - created < PATIENCE_MS && lostWorkerBefore(history, cleanup.after, snapshot);
   const sightings = history.all("settled").filter(({ cleanups }) => cleanups?.some(({ id }) => id === cleanup.id));
   const end = sightings.findIndex(({ cleanups }) => !isOpen(cleanups.find(({ id }) => id === cleanup.id)));
   return end >= 0 && sightings.slice(0, end + 1).every((one) => one.workers.length === 0 || awaitsReport(one));

@@ -122,11 +122,30 @@ export class History {
     return types.includes("retry") ? [...this.#continuations, ...entries].sort((a, b) => a.index - b.index) : entries;
   }
 
-  /** The cleanup tasks that had been seen up to an entry, each in its latest state. */
+  /**
+   * The cleanup tasks that had been seen up to an entry, each in its latest state. `of` is the task that registered a cleanup,
+   * and `after` the task whose end started it.
+   */
   cleanupsUpTo({ index }) {
     const seen = this.entries.slice(0, index + 1).flatMap(({ cleanups = [] }) => cleanups);
     const latest = new Map(seen.map((cleanup) => [cleanup.id, cleanup]));
-    return [...latest.values()].map((cleanup) => ({ ...cleanup, op: cleanup.op ?? this.#printedOperation(cleanup) }));
+    return [...latest.values()].map((cleanup) => {
+      const op = cleanup.op ?? this.#printedOperation(cleanup);
+      return { ...cleanup, op, of: this.#registrant(cleanup, op) ?? cleanup.of, after: cleanup.of };
+    });
+  }
+
+  /** The undo of a completed child runs after an ancestor's end, and names that ancestor. This returns the child. */
+  #registrant({ of, outcome }, op) {
+    const key = outcome?.undoing?.key;
+    const effects = this.all("effect").filter((effect) => effect.key === key);
+    const handler = key && this.operation(op).handler;
+    if (!handler || this.tasks.get(of)?.handler === handler) return undefined;
+
+    const isBelow = ({ id }) => this.ancestry(id).some((above) => this.lineage(of).includes(above));
+    const hasKey = ({ id }) => effects.some(({ task }) => this.lineage(id).includes(task));
+    const children = [...this.tasks.values()].filter((task) => task.handler === handler && isBelow(task));
+    return children.filter(hasKey).findLast(({ status }) => status === "completed")?.id;
   }
 
   /** An erased task's cleanup loses its input once it has completed, so only its worker's lines still name its operation. */

@@ -61,7 +61,7 @@ function cleanupsBehind(history, effect, cancel) {
   const ancestry = history.ancestry(effect.task);
   const tasks = ancestry.slice(0, ancestry.indexOf(cancel.task) + 1);
   const areCancelled = tasks.every((id) => history.tasks.get(id)?.status === "cancelled");
-  return areCancelled ? history.cleanups.filter(({ of }) => tasks.includes(of)) : [];
+  return areCancelled ? history.cleanups.filter(({ after }) => tasks.includes(after)) : [];
 }
 
 export function* cleanupsAfterSteps(history) {
@@ -71,13 +71,13 @@ export function* cleanupsAfterSteps(history) {
     if (!cancel || wasCutOff(history, effect, cancel)) continue;
 
     const [landed] = linesOf(history, "landed", effect.task, effect.op);
-    for (const { id, of, op } of cleanupsBehind(history, effect, cancel)) {
+    for (const { id, after, op } of cleanupsBehind(history, effect, cancel)) {
       const begun = firstLineOf(history, id);
       // Lines of two workers can be read out of order, so the run's own entry stands for the end of a step that landed.
       if (!begun || (landed && begun.index > released.index)) continue;
       const found = (kind) => violation(kind, begun, `${op} during ${effect.op}`);
-      const task = history.taskAfter(of, begun);
-      const informed = [task, ...history.cleanups.filter((cleanup) => cleanup.of === of)];
+      const task = history.taskAfter(after, begun);
+      const informed = [task, ...history.cleanups.filter((cleanup) => cleanup.after === after)];
       if (begun.index < released.index && begun.at - cancel.at < PATIENCE_MS - ROUNDING_MS)
         yield found("G18 a cleanup began while a step was still running");
       else if (task && !informed.some((one) => hasWarning(one, "cleanup_started_early")))
@@ -90,7 +90,7 @@ export function* retriesAfterCleanups(history) {
   for (const { id, handler } of history.tasks.values()) {
     const [begun, retried] = [firstLineOf(history, id), history.lineage(id).slice(1)];
     if (!begun) continue;
-    for (const cleanup of history.cleanups.filter(({ of }) => retried.includes(of))) {
+    for (const cleanup of history.cleanups.filter(({ after }) => retried.includes(after))) {
       if (Date.parse(cleanup.completed_at) > begun.at + ROUNDING_MS)
         yield violation("G18 a retry began before a cleanup had ended", begun, `${handler} before ${cleanup.op}`);
     }
@@ -114,7 +114,7 @@ export function* turnsAfterCleanups(history) {
     const ended = turns.filter(({ completed_at }) => Date.parse(completed_at) <= begun?.at);
     const previous = ended.toSorted((a, b) => a.completed_at.localeCompare(b.completed_at)).at(-1);
     if (!previous || begun.at - Date.parse(previous.completed_at) > PATIENCE_MS - ROUNDING_MS) continue;
-    for (const { op, completed_at } of history.cleanups.filter(({ of }) => of === previous.id)) {
+    for (const { op, completed_at } of history.cleanups.filter(({ after }) => after === previous.id)) {
       if (Date.parse(completed_at) > begun.at + ROUNDING_MS)
         yield violation(
           "G18 a turn began before the previous turn's cleanup had ended",

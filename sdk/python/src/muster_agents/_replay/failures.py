@@ -154,8 +154,8 @@ class Failures:
         blamed = dict.fromkeys([*causing, *latest])
         if not causing:
             self._note_varying_path(failure for failure in inside if failure not in blamed)
-            if not (outer.recorded_path and outer.recorded_path.skipped_effects()):
-                self._note_optional_steps(outer)
+        if not (outer.recorded_path and outer.recorded_path.skipped_effects()):
+            self._note_optional_steps(outer)
 
         moved_scope_keys = {outer.key}
         failed_records = []

@@ -169,10 +169,7 @@ impl Failures {
         skips_effects: bool,
     ) -> Blame {
         let blamed = self.take_blamed(cause, outer);
-        let is_explained = blamed
-            .iter()
-            .any(|failure| cause.stems_from(&failure.error));
-        if !is_explained && !skips_effects {
+        if !skips_effects {
             flag_optional_steps(records, outer);
         }
 

@@ -114,10 +114,8 @@ export class Failures {
     const isLatest = ({ endedAt = this.#startedKeys.length }: Failure): boolean => endedAt === this.#startedKeys.length;
     const causes = failuresBehind(cause, outer, candidates);
     const unhandled = new Set([...causes, ...candidates.filter(isLatest)]);
-    if (causes.length === 0) {
-      this.#flagVaryingPath(inside.filter(({ scope }) => scope.parent === outer));
-      if (!outer.recordedPath?.hasSkippedEffects) this.#flagOptionalSteps(outer);
-    }
+    if (causes.length === 0) this.#flagVaryingPath(inside.filter(({ scope }) => scope.parent === outer));
+    if (!outer.recordedPath?.hasSkippedEffects) this.#flagOptionalSteps(outer);
 
     const movedScopes = new Set([outer.key]);
     const failed = [...unhandled].map(({ scope }) => {
