@@ -310,11 +310,18 @@ impl TaskCalls {
             }
         }
         if let WorkerAction::Diverge {
-            error, divergence, ..
+            error,
+            retry,
+            divergence,
+            ..
         } = &mut action
         {
             let worker = Box::pin(self.state.context.side_of(caller.agent)).await?;
-            *divergence = Some(Box::new(Divergence::from_error(worker, error)));
+            *divergence = Some(Box::new(if *retry {
+                Divergence::from_handler_error(worker, error)
+            } else {
+                Divergence::from_error(worker, error)
+            }));
         }
         if let WorkerAction::Fail { error, .. }
         | WorkerAction::GiveUp(error)

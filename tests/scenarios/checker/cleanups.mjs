@@ -12,8 +12,9 @@ function isUndoneWithParent(history, task, known) {
   const parent = known.get(task.parent_task_id);
   if (!parent) return false;
   if (history.wasRequested(task.id) || parent.isUncertain) return undefined;
-  // The undo of a step around the call is responsible for the child's work.
-  if (enclosing(history.operation(task.handler)).some(({ undo }) => undo)) return false;
+  // The undo of a step around a call is responsible for the child's work. A started child outlives that step.
+  const operation = history.operation(task.handler);
+  if (operation.kind !== "start" && enclosing(operation).some(({ undo }) => undo)) return false;
   return isUnsuccessful(parent) || (parent.status === "completed" && isUndoneWithParent(history, parent, known));
 }
 

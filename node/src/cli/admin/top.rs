@@ -142,10 +142,15 @@ async fn render_screen(client: &HttpClient) -> Result<String, RequestError> {
 
     for (total_name, filter) in [
         ("tasks_stuck", "&status=stuck"),
+        ("tasks_pending", "&status=held"),
         ("tasks_parked", "&status=parked"),
     ] {
-        if count(total_name) > 0 {
-            let tasks = lists::fetch_admin_list(client, "tasks", filter, TABLE_ROWS_MAX).await?;
+        if count(total_name) == 0 {
+            continue;
+        }
+
+        let tasks = lists::fetch_admin_list(client, "tasks", filter, TABLE_ROWS_MAX).await?;
+        if !tasks.rows.is_empty() {
             lines.push(format!(
                 "\n{}",
                 output::format_table(lists::TASK_COLUMNS, &tasks.rows, tasks.now)

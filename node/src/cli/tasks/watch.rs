@@ -233,24 +233,27 @@ impl StreamPrinter {
         match name.as_str() {
             STREAM_CHUNK => {
                 self.add(&output::format_value(data.get("content").unwrap_or(data)));
-                let is_catching_up = data["seq"].as_u64().is_some_and(|seq| seq < self.joined_seq);
-if is_catching_up && !self.is_terminal {
-return true;
-}
-return self.flush();
+                let is_catching_up = data["seq"]
+                    .as_u64()
+                    .is_some_and(|seq| seq < self.joined_seq);
+                if is_catching_up && !self.is_terminal {
+                    return true;
+                }
+                return self.flush();
             }
-            "stream.joined" if data["truncated"] == true => self.print_status("Earlier output is no longer stored."),
+            "stream.joined" if data["truncated"] == true => {
+                self.print_status("Earlier output is no longer stored.")
+            }
             "stream.joined" if data["status"] == "pending" => self.print_status(
-                "The task is pending. Run `muster agents --status online` to see which agents could \
-                     run it.",
+                "The task is pending. Run `muster task show` to see what it waits for.",
             ),
             STREAM_RESTART if self.is_terminal => {
                 self.print_status("A new attempt starts over. Ignore the output above.")
             }
             STREAM_RESTART => self.print_status("A new attempt starts over."),
-            "task.stalled" => {
-                self.print_status("The provider is offline. Wait for it to reconnect, or run `muster task cancel`.")
-            }
+            "task.stalled" => self.print_status(
+                "The provider is offline. Wait for it to reconnect, or run `muster task cancel`.",
+            ),
             "task.resumed" => self.print_status("The provider is back online."),
             STREAM_DONE => self.print_status(&format!("Completed: {}", data["result"])),
             _ => {}

@@ -12,7 +12,6 @@ use crate::base::error_code::ErrorCode;
 use crate::base::ids::{AgentId, TaskId, UserId};
 use crate::base::json::Json;
 use crate::base::time::{DAY_MS, Timestamp};
-use crate::tasks::finish_requests::FinishOptions;
 use crate::tasks::fixture::TaskBuilder;
 use crate::tasks::position::is_held_lane;
 use crate::tasks::record::task_hold::Divergence;
@@ -84,14 +83,23 @@ fn diverge(job: &mut Job, is_from_seller: bool) {
 
 /// Reports an error that allows another try. `has_diverged` says that it came before the recorded steps.
 fn raise(job: &mut Job, has_diverged: bool) {
-    let options = FinishOptions {
-        retry: Some(true),
-        retry_in_ms: Some(0),
-        has_diverged,
-        ..FinishOptions::default()
+    let error = Json::from_value(&json!({ "type": "NameError" }));
+    let action = if has_diverged {
+        WorkerAction::Diverge {
+            error,
+            retry: true,
+            retry_in_ms: Some(0),
+            divergence: None,
+            is_from_seller: false,
+        }
+    } else {
+        WorkerAction::Fail {
+            error,
+            retry: Some(true),
+            retry_in_ms: Some(0),
+        }
     };
-    let outcome = TaskOutcome::failed(Json::from_value(&json!({ "type": "NameError" })));
-    act(job, options.into_action(outcome).unwrap());
+    act(job, action);
 }
 
 /// Returns a task with one try, whose only step the process `FIRST` has just recorded.

@@ -6,7 +6,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::errors::error_reason;
+use super::errors::{error_reason, error_type};
 use super::side::Side;
 use super::status::TaskStatus;
 use crate::base::error_code::{ErrorCode, Refusal};
@@ -92,12 +92,29 @@ pub struct Divergence {
 impl Divergence {
     #[must_use]
     pub fn from_error(worker: Side, error: &Json) -> Self {
-        // PostgreSQL cannot store U+0000 in text.
-        let shorten = |text: String| truncate_middle(&text, TEXT_CHARS_MAX).replace('\0', " ");
         Self {
             worker,
-            step: failed_step(error).map(shorten),
-            message: error_reason(error).map(shorten).unwrap_or_default(),
+            step: failed_step(error).as_deref().map(shorten),
+            message: shorten(&error_reason(error).unwrap_or_default()),
         }
     }
+
+    /// Describes an error that the handler itself has raised before it reached its records.
+    #[must_use]
+    pub fn from_handler_error(worker: Side, error: &Json) -> Self {
+        let kind = error_type(error).unwrap_or_else(|| "an error".to_owned());
+        let message = format!(
+            "Roll the code back, or fix it. Before it reached its recorded steps, the handler raised {kind}: {}",
+            error_reason(error).unwrap_or_default()
+        );
+        Self {
+            message: shorten(&message),
+            ..Self::from_error(worker, error)
+        }
+    }
+}
+
+fn shorten(text: &str) -> String {
+    // PostgreSQL cannot store U+0000 in text.
+    truncate_middle(text, TEXT_CHARS_MAX).replace('\0', " ")
 }

@@ -24,7 +24,7 @@ export function stepNotReplayed(records: { name: string }[]): StrictStop {
   return new StrictStop(
     `The replay did not reach the recorded operations ${quotedNames.join(", ")}, so their work would be repeated ` +
       "or missing. If you renamed a step, set `formerly` to its former name. For other changes, roll the code back, " +
-      "or give the handler a new `version`. If the order of the steps can vary, give each an `id`.",
+      "and deploy it as a new `version`. If the order of the steps can vary, give each an `id`.",
     { warning: "step_not_replayed", step: records[0]?.name },
   );
 }

@@ -104,8 +104,8 @@ impl<'a> UndoneSteps<'a> {
 
         let StepRecord { name, number, .. } = earliest;
         let message = format!(
-            "is too late, because the step '{name}' was undone and must run again. Set `from` to {number} or to \
-             an earlier step"
+            "is too late, because the step '{name}' was undone, or will be, and must run again. Set \
+             `from` to {number} or to an earlier step"
         );
         Err(invalid_from(message).with_detail("from", number))
     }

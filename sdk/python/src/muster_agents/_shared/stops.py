@@ -30,8 +30,8 @@ def step_not_replayed(names: Sequence[str]) -> StrictStop:
     listed = ", ".join(f"'{name}'" for name in names[:_NAMES_MAX])
     return StrictStop(
         f"The replay did not reach the recorded operations {listed}, so their work would be repeated or missing. If "
-        "you renamed a step, set `formerly` to its former name. For other changes, roll the code back, or give the "
-        "handler a new `version`. If the order of the steps can vary, give each an `id`.",
+        "you renamed a step, set `formerly` to its former name. For other changes, roll the code back, and deploy "
+        "it as a new `version`. If the order of the steps can vary, give each an `id`.",
         "step_not_replayed",
         names[0],
     )

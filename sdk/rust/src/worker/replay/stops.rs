@@ -39,7 +39,7 @@ pub fn step_not_replayed(names: &[String]) -> Error {
     let message = format!(
         "The replay did not reach the recorded operations '{listed}', so their work would be repeated or \
          missing. If you renamed a step, set `formerly` to its former name. For other changes, roll the \
-         code back, or give the handler a new `version`. If the order of the steps can vary, give each \
+         code back, and deploy it as a new `version`. If the order of the steps can vary, give each \
          an `id`."
     );
     stop(STEP_NOT_REPLAYED, &names[0], message)
