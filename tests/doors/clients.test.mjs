@@ -68,7 +68,7 @@ describe("clients", () => {
   });
 
   test("a turn gets all new messages of its request", async () => {
-    const { doors, fleet, worker } = await setUp("ada");
+    const { doors, worker } = await setUp("ada");
     const text = () => worker.claims.at(-1).task.input.text;
     const agent = doors.agent();
     for (const expected of ["two", "one\n\ntwo"]) {

@@ -132,11 +132,9 @@ async def check_new_operation(attempt: "Attempt", scope: Scope, key: str, kind: 
     operation = scope.operation
 
     def may_be_other_item() -> bool:
-        """Returns whether the operation may belong to parallel branches that take turns in another order."""
-        if not path.has_run_in_parallel(kind, name):
+        """Returns whether this is a step that may belong to parallel branches that take turns in another order."""
+        if kind != "step" or not path.has_run_in_parallel(kind, name):
             return False
-        if kind != "step":
-            return True
         # With the arguments of a recorded step, this is the same work under another id.
         is_partial = (operation.digest or PARTIAL_PREFIX).startswith(PARTIAL_PREFIX)
         is_same_work = not is_partial and path.has_unmatched_step(name, operation.digest)

@@ -112,6 +112,19 @@ class Failures:
         # For each scope's key, the number of operations that had begun when the scope last wrote output.
         self._last_writes: dict[str, int] = {}
         self.last_ended: Scope | None = None
+        self._restore_unreported()
+
+    def _restore_unreported(self) -> None:
+        """Keeps a failed step from running again after a cleanup, if that attempt died before it could end the task.
+
+        The replay then gets the same errors, and ends as that attempt would have.
+        """
+        records = list(self._records.all())
+        attempts = {record.get("attempt") for record in records if record.get("cleanup")} - {None, 0}
+        for record in records:
+            is_unreported = record["status"] == "failed" and record.get("attempt") in attempts
+            if is_unreported and record["kind"] != "call" and self._records.format_of(record["key"]) >= 2:
+                self._records.put(record["key"], {"status": "caught" if "error" in record else "completed"})
 
     def record_start(self, scope: Scope) -> None:
         self._index_by_key[scope.key] = len(self._begun_keys)

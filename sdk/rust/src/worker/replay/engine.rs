@@ -39,7 +39,7 @@ use std::collections::{BTreeSet, HashMap, HashSet};
 use serde_json::Value;
 
 pub use self::going_on::GoingOn;
-use super::failures::{Blame, Failures};
+use super::failures::{Blame, Failures, restore_unreported};
 use super::logs::Logs;
 use super::matching::RecordMatcher;
 use super::old_records::checkpoint::{Checkpoint, import_entries};
@@ -100,6 +100,7 @@ impl Replay {
         let mut records = Records::new(stored, checkpoint.marks);
         let previous_attempt = attempt.saturating_sub(1).max(1);
         let imported = import_entries(&mut records, &checkpoint.entries, previous_attempt, now());
+        restore_unreported(&mut records);
 
         let mut replay = Self {
             root: Scope {

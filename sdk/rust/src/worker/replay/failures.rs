@@ -83,6 +83,26 @@ fn may_reverse_work(record: &Record) -> bool {
     matches!(record.kind, RecordKind::Step | RecordKind::Call) && !record.state.reverses_nothing
 }
 
+/// Keeps a failed step from running again after a cleanup, if that attempt died before it could end
+/// the task. The replay then gets the same errors, and ends as that attempt would have.
+pub(super) fn restore_unreported(records: &mut Records) {
+    let cleanups = records.all().iter().filter(|record| record.cleanup);
+    let attempts: BTreeSet<_> = cleanups.map(|record| record.attempt).collect();
+    let is_unreported = |record: &&Record| {
+        record.status == RecordStatus::Failed
+            && record.kind != RecordKind::Call
+            && record.attempt > 0
+            && attempts.contains(&record.attempt)
+            && records.old_format(&record.key).is_none()
+    };
+
+    let unreported = records.all().iter().filter(is_unreported);
+    let keys: Vec<String> = unreported.map(|record| record.key.clone()).collect();
+    for key in keys {
+        records.change(&key).status = RecordStatus::Caught;
+    }
+}
+
 /// Lets the next try skip a scope's last steps if they reverse nothing, because they may belong to
 /// code that handles the error.
 fn flag_optional_steps(records: &mut Records, scope: &str) {

@@ -31,7 +31,7 @@ function foreignResult({ result, state }: EncodedResult): unknown {
   if (!state?.tagged) return result;
   return JSON.parse(JSON.stringify(result), (_, item: unknown) => {
     if (!isFields(item) || !Array.isArray(item.value)) return item;
-    if (item.$muster === "tuple") return item.value;
+    if (item.$muster === "tuple") return item.value as unknown[];
     if (item.$muster !== "dict") return item;
 
     const entries = item.value as [string, unknown][];

@@ -77,6 +77,23 @@ export class Failures {
 
   constructor(records: Records) {
     this.#records = records;
+    this.#restoreUnreported();
+  }
+
+  /**
+   * Keeps a failed step from running again after a cleanup, if that attempt died before it could end the task. The replay then
+   * gets the same errors, and ends as that attempt would have.
+   */
+  #restoreUnreported(): void {
+    const records = [...this.#records.all()];
+    const attempts = new Set(
+      records.filter(({ cleanup, attempt }) => cleanup && attempt).map(({ attempt }) => attempt),
+    );
+    for (const { key, kind, status, attempt, error } of records) {
+      const isUnreported = status === "failed" && attempts.has(attempt);
+      if (isUnreported && kind !== "call" && this.#records.formatAt(key) >= 2)
+        this.#records.put(key, { status: error ? "caught" : "completed" });
+    }
   }
 
   recordStart({ key }: Scope): void {

@@ -196,8 +196,8 @@ export class RecordedPath {
 
     const { kind, recognition, digest = PARTIAL } = operation;
     const name = nameOnPath(operation);
-    if (!this.#parallelNames.has(name) || (kind === "step" && recognition === "step")) return false;
-    if (kind !== "step" || digest.startsWith(PARTIAL)) return true;
+    if (kind !== "step" || recognition === "step" || !this.#parallelNames.has(name)) return false;
+    if (digest.startsWith(PARTIAL)) return true;
 
     // With the arguments of a recorded step, this is the same work under another id.
     return !this.#stepsByWork.get(`${name} ${digest}`)?.some((key) => this.#unreached.has(key));

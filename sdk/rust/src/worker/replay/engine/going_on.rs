@@ -299,10 +299,10 @@ impl Replay {
             return Err(copy.divergence.clone());
         }
 
-        // The operation may belong to parallel branches that take turns in another order. A step
-        // then needs an id.
-        let may_be_other_item = path.has_run_in_parallel(identity.kind, name)
-            && (identity.kind != RecordKind::Step || identity.match_by == MatchBy::Position);
+        // A step with an id may belong to parallel branches that take turns in another order.
+        let may_be_other_item = identity.kind == RecordKind::Step
+            && identity.match_by == MatchBy::Position
+            && path.has_run_in_parallel(identity.kind, name);
         let skipped = if may_be_other_item || belongs_to_one_try(record_key, scope.parent()) {
             Vec::new()
         } else {
