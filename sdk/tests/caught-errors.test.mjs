@@ -60,6 +60,17 @@ describe("a replay", { concurrency: true }, () => {
     assert.deepEqual([end.output.status, end.output.state.next], ["caught", "step:invoice#1"]);
   });
 
+  test("does not begin after a refund, even if the report of the stop is lost", async () => {
+    const [model, effect] = [new TaskModel(), effects({ ship: 1 })];
+    const end = await model.runTwice((task) =>
+      task.step("ship", effect("ship")).catch(async (error) => {
+        await task.step("refund", effect("refund"));
+        throw error;
+      }),
+    );
+    assert.deepEqual(stopOf(end), ["step_after_failure", false]);
+  });
+
   test("does not begin if a refund has failed, because the refund may still have had its effect", async () => {
     const [model, effect] = [new TaskModel(), effects({ ship: 1, refund: 1 })];
     const end = await model.run((task) =>

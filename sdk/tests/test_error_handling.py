@@ -379,6 +379,19 @@ class StepsAfterFailures(HandlerTest):
                 self.assertEqual(self.task.ending["error"]["details"]["cause"]["message"], "closed")
                 self.assertTrue(self.task.record("notify")["cleanup"])
 
+    async def test_a_refunded_order_is_not_shipped_if_the_report_of_its_stop_is_lost(self):
+        self.failures = {"ship": OSError()}
+
+        async def order(task):
+            try:
+                await self.step(task, "ship")
+            except OSError:
+                await self.step(task, "refund")
+                raise
+
+        self.assertEqual(await self.endings(order, 2), ["strict_stop", "strict_stop"])
+        self.assertEqual(self.effects, ["refund"])
+
     async def test_a_refund_that_fails_may_still_have_had_its_effect(self):
         self.failures = {"ship": OSError(), "refund": TimeoutError()}
 
