@@ -87,7 +87,7 @@ export class History {
   }
 
   /** The operations of a task's handler that an undo has reversed: its own steps, and the calls of completed children. */
-  #undoneOperations(id) {
+  undoneOperations(id) {
     const reversedBy = ({ of, op }) => {
       if (of === id) return op;
       const ancestry = this.ancestry(of);
@@ -108,7 +108,7 @@ export class History {
     for (const { id, retry_of } of this.tasks.values()) {
       // A completed child runs again only because of its parent's retry point.
       if (!retry_of || this.tasks.get(retry_of)?.status === "completed") continue;
-      const [[earliest], request] = [this.#undoneOperations(retry_of), this.retryThatMade(id)];
+      const [[earliest], request] = [this.undoneOperations(retry_of), this.retryThatMade(id)];
       if (!earliest || request?.from) continue;
       const first = this.entries.find(({ task, tasks }) => task === id || tasks?.some((one) => one.id === id));
       const point = { from: earliest.id, isImplied: true };

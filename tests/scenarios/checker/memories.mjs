@@ -25,7 +25,10 @@ class Memories {
     const task = history.tasks.get(created)?.retry_of;
     if (!task || this.#byTask.has(created)) return;
     const [memory, { handler, parent_task_id }] = [this.of(task), history.tasks.get(task)];
-    const repeats = ({ op }) => history.mayRepeat(handler, from, op);
+    // A background child whose steps were undone runs them again, even if it was started before the retry point.
+    const undoneStarts = history.undoneOperations(task).filter(({ kind }) => kind === "start");
+    const isUndone = (op) => history.operation(op).around.some(({ id }) => undoneStarts.some((one) => one.id === id));
+    const repeats = ({ op }) => history.mayRepeat(handler, from, op) || isUndone(op);
     // A further branch owes nothing to what the task's other retries have done.
     const isOwn = (entry) => !history.ancestry(entry.task).some((id) => history.lineage(id).indexOf(task) > 0);
     this.#byTask.set(
