@@ -281,7 +281,9 @@ async fn requeue_unclaimed_tasks(stand_in: &StandIn, caller: ClaimCaller) -> Res
                 delay_ms: Some(0),
                 message: None,
             };
-            match core.queues.calls.call(caller, task.id, None, release).await {
+            // Only a wait can move a direct task into a queue.
+            let wait = WorkerAction::Wait(Box::new(WaitRequest::new(release)));
+            match core.queues.calls.call(caller, task.id, None, wait).await {
                 Err(refusal) if refusal.code.retryable() => return Err(refusal),
                 // Any other refusal means that the task has ended meanwhile.
                 _ => {}
