@@ -68,6 +68,15 @@ function registrationsOf(history, op, task, known) {
   return [isDue(history, op, task, known), ...formerLives.map(wasDue)];
 }
 
+/** Each run of a step may create a resource of its own, and defer a cleanup whose input names that resource. */
+function resourcesOf(history, op, task) {
+  const step = op.reference && enclosing(op).findLast(({ kind }) => kind === "group");
+  if (!step) return 1;
+  const lineage = history.sinceStart(task.id);
+  const runs = history.all("effect").filter((effect) => effect.op === step.id && lineage.includes(effect.task));
+  return Math.max(runs.length, 1);
+}
+
 export function* submissions(history) {
   const known = new Map();
   for (const snapshot of history.all("settled", "glimpse")) {
@@ -90,7 +99,8 @@ export function* submissions(history) {
         const found = (kind) => violation(kind, snapshot, `${op.id} of a ${task.status} task`);
         const surplus = op.undo ? "G17 an undo" : "G1 a cleanup";
         const lost = op.undo ? "G17 an undo" : "G3 a cleanup";
-        if (count > Math.max(countMax, 1)) yield found(`${surplus} was submitted twice`);
+        if (count > Math.max(countMax, 1) * resourcesOf(history, op, task))
+          yield found(`${surplus} was submitted twice`);
         if (count === 0 && due && op.undo && task.status === "completed")
           yield overdue("G22 the undo of a completed child was not submitted", snapshot, op.id);
         else if (count === 0 && due) yield found(`${lost} that was due was not submitted`);
@@ -136,7 +146,8 @@ export function* runs(history) {
     if (expiredWithoutWorker(history, cleanup)) continue;
     const [report, task] = [reportOf(cleanup), history.tasks.get(cleanup.of)];
     const { undo, cleanupFault } = history.operation(cleanup.op);
-    const later = cleanups.filter((other) => other.of === cleanup.of && placeOf(other) > placeOf(cleanup));
+    const isOfSameEnd = (other) => other.of === cleanup.of && other.after === cleanup.after;
+    const later = cleanups.filter((other) => isOfSameEnd(other) && placeOf(other) > placeOf(cleanup));
     if (
       isSequential(cleanup) &&
       !isRepeated(cleanup) &&
