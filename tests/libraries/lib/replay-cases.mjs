@@ -418,6 +418,23 @@ export const HOLD_CASES = {
     assert.deepEqual(project.notes(query), ["look up", "after"]);
   },
 
+  async "a retry that gets its approval again is held at a renamed step after that approval"(projects) {
+    const project = await projects.fresh();
+    const old = await project.worker(ONE_SLOT);
+    const task = await project.submit([["approve", "Charge?", "consent"], RENAMED, WAIT]);
+    await answer(task, true);
+    await until("it has charged", () => project.notes(task).length > 0);
+    await project.parked(task);
+    await old.kill("SIGTERM");
+    await task.cancel();
+
+    await project.worker(NEW_RELEASE);
+    const retry = await task.retry();
+    await answer(retry, true);
+    assert.equal((await holdOf(retry)).step, "charge");
+    assert.deepEqual(project.notes(task, retry), ["charge"]);
+  },
+
   async "code that does not match leaves nothing behind that the rollback must follow"(projects) {
     const project = await projects.fresh();
     const oldCode = [["all", [step("tool", ["receive", "tool"])], [noting("charge")]]];

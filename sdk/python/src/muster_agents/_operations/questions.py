@@ -65,6 +65,8 @@ async def ask_for_answer_part(
             await _ask_and_record(attempt, scope, record, name, question, expires_ms)
 
         answer: Answer = decode_result(attempt.replay.records.get(scope.key))
+        if kind == "approval":
+            attempt.replay.recorded_path_of(scope.path[-2]).note_approval(answer.get("value") is True)
         if "error" in answer:
             raise Fatal(f"the question {name!r} was answered with an error: {as_text(answer['error'])}")
         return answer

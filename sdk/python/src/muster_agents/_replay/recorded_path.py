@@ -84,7 +84,7 @@ def _expected_records(records: Sequence[Record], stored: Records) -> Iterator[Re
     """Yields the records that a replay of unchanged code is certain to reach.
 
     An operation that runs again may end differently. Whatever began between its failure and its new outcome belongs
-    to an earlier try, for example to an `except` block. The same holds after an operation that a retry has dropped.
+    to an earlier try, for example to an `except` block.
     """
     # The `began` of the first operation that runs again, and the `order` of the last new outcome.
     rerun_began = 0
@@ -93,10 +93,9 @@ def _expected_records(records: Sequence[Record], stored: Records) -> Iterator[Re
     for record in records:
         began = record.get("began", 0)
         is_parallel = began == rerun_began or _precedes_every_failure(record, rerun_names, stored)
-        follows_gap = not record.get("attempt") and record["number"] > stored.first_gap
         # A cleanup ran between catching an error and raising it again. The next try may not get that error.
         follows_error = record.get("cleanup") or state_of(record).get("optional")
-        is_current = (began >= horizon or is_parallel) and not follows_gap and not follows_error
+        is_current = (began >= horizon or is_parallel) and not follows_error
         runs_again = record["status"] in ("failed", "pending")
         # Changed code may replace a failed step, unless that would repeat the work inside it.
         has_work = runs_again and stored.has_completed_work(record["key"])
@@ -134,7 +133,16 @@ class RecordedPath:
         self.has_overlapped = bool(self._parallel_names)
         self._name_start = len(scope_key) + 1
         # The records that the try must still reach, by key.
-        self._expected = {record["key"]: record for record in _expected_records(records, stored)}
+        self._expected: dict[str, Record] = {}
+        # A retry drops an approval in order to ask again, and the answer decides whether the later records are
+        # reached. These are such records by key, each with the number of approvals that must be granted first.
+        self._conditional: dict[str, tuple[int, Record]] = {}
+        self._granted_count = 0
+        for record in _expected_records(records, stored):
+            if gaps := stored.gaps_before(record):
+                self._conditional[record["key"]] = (gaps, record)
+            else:
+                self._expected[record["key"]] = record
         self._initially_expected = set(self._expected)
         self._steps_by_work: defaultdict[tuple[str, str | None], list[str]] = defaultdict(list)
         for key, record in self._expected.items():
@@ -165,12 +173,22 @@ class RecordedPath:
 
     def reach(self, record: Record) -> None:
         self._expected.pop(record["key"], None)
+        self._conditional.pop(record["key"], None)
         if prefix := self._child_prefix(record["key"]):
             self._unmatched_children[prefix].discard(record["key"])
             # In the records of an old format, this child may have replaced an earlier one whose input had changed.
             in_order = self._children_in_order[prefix]
             while in_order and in_order[0]["number"] <= record["number"]:
                 self._expected.pop(in_order.popleft()["key"], None)
+
+    def note_approval(self, is_granted: bool) -> None:
+        if not is_granted:
+            self._conditional.clear()
+        self._granted_count += 1
+        for key, (gaps, record) in list(self._conditional.items()):
+            if gaps <= self._granted_count:
+                del self._conditional[key]
+                self._expected[key] = record
 
     def go_on(self, how: str) -> None:
         """Notes that the scope writes output or returns."""

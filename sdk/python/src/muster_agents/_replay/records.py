@@ -10,8 +10,7 @@ This module does no I/O.
 from __future__ import annotations
 
 import functools
-import itertools
-import sys
+from bisect import bisect
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, Any, Literal, TypedDict, cast
@@ -205,10 +204,8 @@ class Records:
         for record in stored:
             self._add(record, key_by_number.get(record.get("parent"), ROOT_KEY))
 
-        # The lowest number without a record. A retry leaves a gap where it has dropped a record.
-        self.first_gap = next(number for number in itertools.count(1) if number not in key_by_number)
-        if self.first_gap > self._last_number:
-            self.first_gap = sys.maxsize
+        # The numbers without a record. A retry leaves a gap where it has dropped a record.
+        self._gaps = [number for number in range(1, self._last_number) if number not in key_by_number]
 
         marked = [record for record in stored if "marks" in record]
         for record in sorted(marked, key=lambda record: record["marks"]["at"]):
@@ -225,6 +222,10 @@ class Records:
     def oldest_format(self) -> int:
         """The lowest format among the task's records. It applies to values that have no record, such as a history."""
         return min(self.stored_formats.values(), default=FORMAT)
+
+    def gaps_before(self, record: Record) -> int:
+        """Returns how many earlier records a retry has dropped, if the retry has inherited this one."""
+        return 0 if record.get("attempt") else bisect(self._gaps, record["number"])
 
     def format_of(self, key: str) -> int:
         return self.stored_formats.get(key, FORMAT)

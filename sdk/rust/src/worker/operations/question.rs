@@ -197,6 +197,11 @@ impl<T: DeserializeOwned> Question<T> {
 
         let answer = self.answer(&operation, &name).await;
         let answer = operation.end(answer).await?;
+        if kind == RecordKind::Approval {
+            let replay = &mut self.attempt.state.lock().replay;
+            let is_granted = answer["value"] == true;
+            replay.recorded_path(&parent).note_approval(is_granted);
+        }
         if let Some(error) = answer.get("error") {
             return Err(Error::fatal(about(&format!(
                 "was answered with an error: {}",

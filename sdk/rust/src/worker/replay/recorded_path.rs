@@ -53,6 +53,10 @@ pub struct RecordedPath {
     /// The names of the expected steps and calls that the try has yet to reach, and that have or may
     /// have had an effect.
     unreached_effects: BTreeMap<u32, String>,
+    /// A retry drops an approval in order to ask again, and the answer decides whether the later
+    /// steps and calls are reached. Each has the number of approvals that must be granted first.
+    conditional_effects: BTreeMap<u32, (usize, String)>,
+    granted_count: usize,
     /// The key of this map is the part of a child's record key before the digest of its input.
     children: HashMap<String, ChildrenOfTarget>,
     /// How many operations with each label have begun.
@@ -81,20 +85,17 @@ impl RecordedPath {
         let mut rerun_names = HashSet::new();
         let mut previous: Option<&Record> = None;
         for record in records.inside(scope).filter(is_on_path) {
-            let follows_gap =
-                record.attempt == 0 && records.first_gap.is_some_and(|gap| record.number > gap);
             let follows_error = record.cleanup || record.state.is_optional;
             let is_parallel = record.began == rerun_began
                 || precedes_every_failure(record, &rerun_names, records);
-            let is_current =
-                (record.began >= horizon || is_parallel) && !follows_gap && !follows_error;
+            let is_current = (record.began >= horizon || is_parallel) && !follows_error;
             let runs_again = matches!(record.status, RecordStatus::Failed | RecordStatus::Pending);
             // Changed code may replace a failed step, unless that would repeat the work inside it.
             let has_work = runs_again && records.has_completed_work(&record.key);
             let stands = record.status.is_finished() || record.status.is_open() || has_work;
             path.add(
                 record,
-                is_current && stands,
+                (is_current && stands).then(|| records.gaps_before(record)),
                 records.oldest_format.is_some(),
             );
 
@@ -122,16 +123,25 @@ impl RecordedPath {
         path
     }
 
-    fn add(&mut self, record: &Record, is_expected: bool, has_old_format: bool) {
+    /// `gaps` is the number of dropped records before this one, or `None` if it is not expected.
+    fn add(&mut self, record: &Record, gaps: Option<usize>, has_old_format: bool) {
         self.has_records = true;
-        if is_expected {
+        if gaps == Some(0) {
             self.expected.insert(record.number);
-            if matches!(record.kind, RecordKind::Step | RecordKind::Call)
-                && record.status != RecordStatus::Caught
-            {
-                self.unreached_effects
-                    .insert(record.number, record.name.clone());
+        }
+
+        let is_effect = matches!(record.kind, RecordKind::Step | RecordKind::Call)
+            && record.status != RecordStatus::Caught;
+        match gaps.filter(|_| is_effect) {
+            Some(0) => {
+                let name = record.name.clone();
+                self.unreached_effects.insert(record.number, name);
             }
+            Some(gaps) => {
+                let effect = (gaps, record.name.clone());
+                self.conditional_effects.insert(record.number, effect);
+            }
+            None => {}
         }
 
         if let Some(prefix) = child_prefix(&record.key, self.name_start)
@@ -164,7 +174,20 @@ impl RecordedPath {
         self.copies.retain(|copy| copy.owed != next);
     }
 
+    pub fn note_approval(&mut self, is_granted: bool) {
+        if !is_granted {
+            self.conditional_effects.clear();
+        }
+        self.granted_count += 1;
+        let due = self
+            .conditional_effects
+            .extract_if(.., |_, (gaps, _)| *gaps <= self.granted_count);
+        self.unreached_effects
+            .extend(due.map(|(number, (_, name))| (number, name)));
+    }
+
     pub fn reach(&mut self, record: &Record) {
+        self.conditional_effects.remove(&record.number);
         self.unreached_effects.remove(&record.number);
         let prefix = child_prefix(&record.key, self.name_start);
         let Some(children) = prefix.and_then(|prefix| self.children.get_mut(prefix)) else {

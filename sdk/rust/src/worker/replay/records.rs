@@ -353,9 +353,8 @@ pub struct Records {
     pub last_order: u32,
     /// The oldest format among the records, unless they all have today's format.
     pub oldest_format: Option<OldFormat>,
-    /// The lowest number without a stored record, if a record with a higher number exists. A retry
-    /// leaves such a gap where it has dropped a record.
-    pub first_gap: Option<u32>,
+    /// The numbers without a record. A retry leaves a gap where it has dropped a record.
+    gaps: Vec<u32>,
     /// The formats of the records that do not have today's format, by key.
     old_formats: HashMap<String, OldFormat>,
     all: Vec<Record>,
@@ -404,9 +403,17 @@ impl Records {
             records.add(record, parent);
         }
 
-        records.first_gap =
-            (1..records.last_number).find(|number| !keys.contains_key(&Some(*number)));
+        let is_gap = |number: &u32| !keys.contains_key(&Some(*number));
+        records.gaps = (1..records.last_number).filter(is_gap).collect();
         records
+    }
+
+    /// Returns how many earlier records a retry has dropped, if the retry has inherited this one.
+    pub fn gaps_before(&self, record: &Record) -> usize {
+        if record.attempt > 0 {
+            return 0;
+        }
+        self.gaps.partition_point(|gap| *gap < record.number)
     }
 
     fn load_marks(&mut self, marks: &Marks) {

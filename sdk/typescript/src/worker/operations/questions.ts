@@ -62,6 +62,7 @@ export async function ask(
       if (isFinished(record)) await attempt.replayOutput(scope, record);
       else await runQuestion(attempt, scope, record, name, question, send ?? sendAlone);
       const answer = decodeResult(attempt.replay.records.get(scope.key) ?? {}) as Part;
+      if (kind === "approval" && scope.parent) attempt.replay.pathOf(scope.parent).noteApproval(answer.value === true);
       if (send) return answer;
       if ("error" in answer) {
         throw new Fatal(`the question '${name}' was answered with an error: ${asText(answer.error)}`);

@@ -73,6 +73,12 @@ export class RecordedPath {
   readonly #unreached = new Map<string, StepRecord>();
   /** Those of them that have or may have had an effect. */
   readonly #unreachedEffects = new Map<string, StepRecord>();
+  /**
+   * A retry drops an approval in order to ask again, and the answer decides whether the later records are reached. These are
+   * such records by key, each with the number of approvals that must be granted first.
+   */
+  readonly #conditional = new Map<string, { gaps: number; record: StepRecord }>();
+  #grantedCount = 0;
   /** The keys of the expected steps, by their name and digest. */
   readonly #stepsByWork = new Map<string, string[]>();
   /** The keys of the unreached children, by their target prefix. */
@@ -105,17 +111,19 @@ export class RecordedPath {
     let horizon = 0;
     const rerunNames = new Set<string>();
     for (const record of siblings) {
-      const { key, status, state, cleanup, began = 0, attempt, number, tries = 1, order = Infinity } = record;
+      const { key, status, state, cleanup, began = 0, tries = 1, order = Infinity } = record;
       const belongsToOneTry = NESTED_CLEANUP_KEY.test(key);
       const mayFollowError = cleanup || state?.optional;
-      // A retry drops records, and the copies above such a gap may never be reached.
-      const followsGap = attempt === 0 && number > records.firstGap;
       const isParallel = began === rerunBegan || precedesEveryFailure(record, rerunNames, records);
-      const isCurrent = (began >= horizon || isParallel) && !mayFollowError && !followsGap;
+      const isCurrent = (began >= horizon || isParallel) && !mayFollowError;
       const runsAgain = status === "failed" || status === "pending";
       // Changed code may replace a failed step, unless that would repeat the work inside it.
       const hasWork = runsAgain && records.hasCompletedWork(key);
-      if (isCurrent && !belongsToOneTry && (isFinished(record) || isOpen(record) || hasWork)) this.#expect(record);
+      if (isCurrent && !belongsToOneTry && (isFinished(record) || isOpen(record) || hasWork)) {
+        const gaps = records.gapsBefore(record);
+        if (gaps > 0) this.#conditional.set(key, { gaps, record });
+        else this.#expect(record);
+      }
 
       if (runsAgain || tries > 1) {
         if (began >= horizon) rerunBegan = began;
@@ -149,6 +157,16 @@ export class RecordedPath {
     // In the records of an old format, this child may have replaced an older one whose input had changed.
     const children = this.#childrenInOrder.get(prefix) ?? [];
     while (Number(children.at(-1)?.number) <= number) this.#stopExpecting(children.pop()?.key ?? "");
+  }
+
+  noteApproval(isGranted: boolean): void {
+    if (!isGranted) this.#conditional.clear();
+    this.#grantedCount += 1;
+    for (const [key, { gaps, record }] of this.#conditional) {
+      if (gaps > this.#grantedCount) continue;
+      this.#conditional.delete(key);
+      this.#expect(record);
+    }
   }
 
   /** Counts an operation that begins. Returns the value of `state.next` that identifies the operation. */
@@ -230,6 +248,7 @@ export class RecordedPath {
   }
 
   #stopExpecting(key: string): void {
+    this.#conditional.delete(key);
     this.#unreached.delete(key);
     this.#unreachedEffects.delete(key);
   }

@@ -207,8 +207,8 @@ export class Records {
   lastOrder = 0;
   /** The lowest format among the records. The task's message lists have that format. */
   lowestFormat = FORMAT;
-  /** The lowest number that no stored record has. A gap between the numbers means that a retry has dropped records. */
-  readonly firstGap: number = 1;
+  /** The numbers without a record. A retry leaves a gap where it has dropped a record. */
+  readonly #gaps: number[] = [];
   readonly #byKey = new Map<string, StepRecord>();
   readonly #byParent = new Map<string, string[]>();
   readonly #byKeyPrefix = new Map<string, string[]>();
@@ -231,8 +231,8 @@ export class Records {
       this.#add(record, record.parent === undefined ? ROOT : (keys.get(record.parent) ?? ROOT));
       this.setOrigin(record.key, originOf(record.state));
       this.#revision = Math.max(this.#revision, record.revision);
-      if (record.number === this.firstGap) this.firstGap += 1;
     }
+    for (let number = 1; number < this.#lastNumber; number++) if (!keys.has(number)) this.#gaps.push(number);
 
     for (const { scopes, written } of stored.flatMap(({ marks }) => marks ?? []).sort((a, b) => a.at - b.at)) {
       for (const [scope, mark] of Object.entries(scopes)) {
@@ -269,6 +269,11 @@ export class Records {
 
   all(): Iterable<StepRecord> {
     return this.#byKey.values();
+  }
+
+  /** Returns how many earlier records a retry has dropped, if the retry has inherited this one. */
+  gapsBefore({ attempt, number }: StepRecord): number {
+    return attempt === 0 ? this.#gaps.findLastIndex((gap) => gap < number) + 1 : 0;
   }
 
   formatAt(key: string): number {
