@@ -17,7 +17,8 @@ function operationMaker({ pick, maybe, some }, setup, firstNumber) {
   const fault = (...more) => maybe(0.5, pick(["fatal", "fatal", "error", "crash", "crash", ...more]));
   const work = (pay) => [
     ...(pay === "upTo" ? [make("charge")] : []),
-    make(pick(["step", "step", "step", "write", pick(["receive", "ask", "sleep"])])),
+    // Skips of time can take a sleeping seller past the deadline, and no retry can continue a deal that has expired by then.
+    make(pick(["step", "step", "step", "write", pick(["receive", "ask", pay === "deal" ? "ask" : "sleep"])])),
   ];
   const fields = {
     call: (pay = maybe(0.85, pick(PAYMENTS))) => ({

@@ -15,7 +15,7 @@ use crate::base::time::{DAY_MS, Timestamp};
 use crate::tasks::fixture::TaskBuilder;
 use crate::tasks::position::is_held_lane;
 use crate::tasks::record::task_hold::Divergence;
-use crate::tasks::record::{Side, TaskOutcome, TaskRequest, TaskStatus, error_type};
+use crate::tasks::record::{Side, TaskRequest, TaskStatus, error_type};
 
 const AGENT: AgentId = AgentId::from_bytes([1; 16]);
 const WORKER: WorkerIdentity = WorkerIdentity {

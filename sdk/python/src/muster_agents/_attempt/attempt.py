@@ -394,6 +394,8 @@ class Attempt:
             if not scope.is_restored and operation.kind not in ("", "branch"):
                 await going_on.check_new_operation(self, scope, scope.key, operation.kind, operation.label)
             if operation.kind in ("question", "approval"):
+                # A question that other code has withdrawn is asked anew.
+                parent.has_new_operation |= replay.records.get(scope.key).get("status") == "withdrawn"
                 await going_on.before_question(self, scope)
             elif is_finished(record := replay.records.get(scope.key)):
                 replay.written.check_seen(scope, record)

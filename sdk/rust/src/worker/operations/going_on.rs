@@ -13,7 +13,7 @@ use crate::worker::attempt::handle::Attempt;
 use crate::worker::attempt::state::AttemptState;
 use crate::worker::replay::engine::Replay;
 use crate::worker::replay::failures::{Blame, flag_cleanups};
-use crate::worker::replay::records::RecordKind;
+use crate::worker::replay::records::{RecordKind, RecordStatus};
 use crate::worker::replay::stops;
 
 /// A parallel branch may still reach the records that a new operation seems to skip. The operation
@@ -58,6 +58,12 @@ pub async fn before_operation(attempt: &Attempt, key: &str) -> Result {
 /// must wait for a replay.
 fn check_output(replay: &mut Replay, key: &str) -> Result<bool> {
     if replay.scope(key).identity.is_question() {
+        // A question that other code has withdrawn is asked anew.
+        let status = replay.records.get(key).map(|record| record.status);
+        if status == Some(RecordStatus::Withdrawn) {
+            let parent = replay.scope(key).parent().to_owned();
+            replay.scope_mut(&parent).has_new_operation = true;
+        }
         return replay.check_question(key);
     }
     let record = replay.records.get(key);

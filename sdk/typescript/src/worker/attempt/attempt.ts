@@ -374,6 +374,8 @@ export class Attempt {
       const checking = isNew ? checkNewOperation(this, scope) : undefined;
       if (checking) await checking;
       const isQuestion = operation.kind === "question" || operation.kind === "approval";
+      // A question that other code has withdrawn is asked anew.
+      if (isQuestion && record?.status === "withdrawn") parent.hasNewOperation = true;
       const needsReplay = isQuestion && replay.written.checkQuestion(scope, record, replay.unrepeatableSteps);
       if (!isQuestion && isFinished(record)) replay.written.checkSeen(scope, record);
       if (replay.mayRestart && !isFinished(record) && !this.isCheck) await this.#waitForParking(scope);
