@@ -123,7 +123,9 @@ async function assertCaseFinished(parties, task) {
   // The attempt in which the release made a file depends on the machine's load.
   assert.deepEqual(JSON.parse(JSON.stringify(output).replace(/attempt \d+/, "attempt <n>")), task.output);
   if (task.text) assert.equal(textOf((await parties.history(task))[0]), task.text);
-  if (task.usage) assert.deepEqual((await parties.ok(parties.client, `GET /${task.id}/usage`)).own, task.usage);
+  // A recording has the usage that its own release would have counted.
+  const usage = task.usage && CASES[task.name].usage;
+  if (usage) assert.deepEqual((await parties.ok(parties.client, `GET /${task.id}/usage`)).own, usage);
 }
 
 async function assertTurnFinished(parties, turn) {

@@ -59,7 +59,7 @@ def test_it_reports_what_only_a_crash_causes_and_a_mock_of_another_name(muster):
     changed = "name"
     with pytest.raises(AssertionError, match="did not reach the recorded operations 'charge'"):
         muster.run_with_crashes("job")
-    with pytest.warns(UserWarning, match="the mocks 'pay', and the steps 'charge' had no mock"):
+    with pytest.warns(UserWarning, match="the mocks 'pay', and the steps 'charge', 'renamed' had no mock"):
         muster.close()
 
 
