@@ -185,7 +185,7 @@ describe("operator", () => {
     const file = path.join(own.dataDir, "operator-token");
     const token = (await readFile(file, "utf8")).trim();
     assert.match(token, /^op_[0-9A-Za-z]{43}$/);
-    assert.ok(own.logs.includes(file), own.logs);
+    await until("the log names the file", () => own.logs.includes(file));
     assert.equal((await own.request("GET", "/api/v1/admin/users", { token })).status, 200);
     assert.equal((await own.request("GET", "/api/v1/admin/users", { token: own.adminToken })).status, 401);
     await own.kill();

@@ -91,7 +91,7 @@ export const CASES = {
   failed: {
     ...afterFinished(step("ship", ["key"], inRelease("failed", ["fatal", "no van"]), value("shipped")), "shipped"),
     runs: ["ship"],
-    usage: {},
+    usage: { tokens: "5" },
   },
   cleanup: {
     script: [PAY, ["rethrow", [step("ship", inRelease("cleanup", ["fatal", "no van"]))], [step("undo")]]],
