@@ -321,13 +321,12 @@ describe("waiting", () => {
   });
 
   test("a client gets at neither its worker's checkpoint nor its children's input", async () => {
-    const { fleet, worker, task, claim, answer } = await claimed();
+    const { fleet, worker, task, claim } = await claimed();
     const own = await fleet.worker();
     const reassign = ({ agent }) =>
       fleet.ask(fleet.client, `POST /${task.id}/reassign`, { provider_agent_id: agent.id, from: "start" });
-    await act(worker, "release", claim, { questions: [approval("q")], checkpoint: "secret" });
-    await reassign(own);
-    await answer(answers("q", true));
+    await act(worker, "release", claim, { sleep_ms: 3_600_000, checkpoint: "secret" });
+    assert.equal((await reassign(own)).status, 200);
     const again = await own.next();
     const tasks = [
       (await delegate(own, again, { capability: "nobody", input: "secret", metadata: { a: "secret" } })).id,
