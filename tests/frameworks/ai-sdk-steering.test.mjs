@@ -195,6 +195,60 @@ test("a direct model call in prepareStep causes a warning, and a nested run() do
   assert.deepEqual(codesOf((await comparison.server.run("compacting", "nested")).warnings), []);
 });
 
+test("a direct model call fails a task whose budget limits tokens or cost, before its next request", async () => {
+  let requestCount;
+  const direct = () => streamText({ model: scriptedModel(() => say("Hi.")), prompt: "go" }).text;
+  async function handler(task) {
+    const model = scriptedModel(({ results }) => {
+      requestCount += 1;
+      if (results.length > 0) return say("Done.");
+      return task.text === "parked" ? [...call("work"), ...call("pay")] : call("work");
+    });
+    async function execute() {
+      await direct();
+      if (task.text === "reported") await task.use({ tokens: 15 });
+    }
+    const work = { inputSchema: z.object({}), execute };
+    const pay = { inputSchema: z.object({}), needsApproval: true, execute: () => "paid" };
+    const prepareStep = async () => void (task.text === "hook" && (await direct()));
+    await run(task, { model, tools: { work, pay }, prepareStep, stopWhen: isStepCount(5) });
+  }
+  comparison.server.serve(new Worker().task("uncounted", handler));
+
+  for (const [text, budget, expected] of [
+    ["tool", { tokens: 99 }, ["usage_missing", 1]],
+    ["tool", { cost: 1 }, ["usage_missing", 1]],
+    ["parked", { tokens: 99 }, ["usage_missing", 1]],
+    ["hook", { tokens: 99 }, ["usage_missing", 0]],
+    ["tool", { requests: 9 }, ["completed", 2]],
+    ["reported", { tokens: 99 }, ["completed", 2]],
+  ]) {
+    requestCount = 0;
+    const ending = await comparison.server.run("uncounted", text, { budget, answers: () => true }).then(
+      () => "completed",
+      ({ code }) => code,
+    );
+    assert.deepEqual([ending, requestCount], expected, text);
+  }
+});
+
+test("a renamed agent reports its unused memory in the task's log, once", async () => {
+  const { server } = comparison;
+  const model = scriptedModel(() => say("Hi."));
+  server.serve(new Worker().task("renamed", (task) => run(task, new ToolLoopAgent({ id: task.text, model }))));
+
+  async function logOfTurn(id) {
+    const { task } = await server.run("renamed", id, { conversation: "renamed" });
+    const headers = { authorization: `Bearer ${server.env.MUSTER_KEY}` };
+    const { data } = await (await fetch(`${server.url}/api/v1/tasks/${task.id}/logs`, { headers })).json();
+    return data.map(({ message }) => message).join("\n");
+  }
+
+  assert.equal(await logOfTurn("old"), "");
+  assert.match(await logOfTurn("new"), /^No earlier turn has saved the memory 'ai-sdk:new'.* is unused\..*$/);
+  assert.equal(await logOfTurn("new"), "");
+});
+
 test("usage that a budget limits must be reported, or the task fails before its next request", async () => {
   let requestCount;
   const silence = { ...finish("tool-calls")[0], usage: { inputTokens: {}, outputTokens: {} } };

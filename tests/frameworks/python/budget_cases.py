@@ -79,6 +79,33 @@ def check_missing_usage_before_a_replay(comparison, run_agent):
     assert (ending, request_count) == ("usage_missing", 1), ending
 
 
+def check_uncounted_agent(comparison, run_agent, run_directly):
+    """`run_directly` is an `async (world)` that runs an agent where the adapter cannot count its tokens."""
+    attempts = set()
+
+    async def handler(world, task):
+        async def look() -> str:
+            """Asks another agent."""
+            await run_directly(World(Pattern("", lambda _: say("Hi."), None, None)))
+            if task.text == "reported":
+                await task.use(tokens=15)
+            # Another attempt then makes the next request, and skips this tool.
+            task._attempt.stop.is_draining = task.text == "replayed"
+            return "looked"
+
+        attempts.add(task.attempt)
+        await run_agent(world, task, look)
+
+    missing = {"usage_missing"}
+    assert send(comparison, handler, "go", budget={"tokens": 1000}) == ("usage_missing", 1, missing)
+    assert send(comparison, handler, "go", budget={"cost": 1})[:2] == ("usage_missing", 1)
+    assert send(comparison, handler, "go", budget={"requests": 9}) == ("completed", 3, missing)
+    assert send(comparison, handler, "go") == ("completed", 3, missing)
+    assert send(comparison, handler, "reported", budget={"tokens": 1000}) == ("completed", 3, set())
+    assert send(comparison, handler, "replayed", budget={"tokens": 1000}) == ("usage_missing", 1, missing)
+    assert attempts == {1, 2}
+
+
 def check_unknown_cost(comparison, run_agent):
     def handler(world, task):
         return run_agent(world, task, look, cost=lambda *_: None)
@@ -88,12 +115,26 @@ def check_unknown_cost(comparison, run_agent):
     assert send(comparison, handler, "go") == ("completed", 3, set())
 
 
+def log_of(comparison, outcome):
+    server = comparison.server
+    headers = {"authorization": f"Bearer {server._keys['MUSTER_KEY']}"}
+    response = httpx2.get(
+        f"{server.url}/api/v1/tasks/{outcome.task.id}/logs", headers=headers, trust_env=False
+    )
+    return [line["message"] for line in response.json()["data"]]
+
+
 def check_renamed_agent(comparison, run_agent):
     async def handler(world, task):
         await run_agent(world, task, look, name=task.text)
 
-    world = comparison.on_muster(Pattern("", lambda _: say("Hi."), None, handler, turns=("old", "new")))
-    assert [message["role"] for message in world.requests[-1]["messages"]] == ["user", "assistant", "user"]
+    world = comparison.on_muster(
+        Pattern("", lambda _: say("Hi."), None, handler, turns=("old", "new", "new"))
+    )
+    assert [message["role"] for message in world.requests[1]["messages"]] == ["user", "assistant", "user"]
+    first, [line], last = (log_of(comparison, outcome) for outcome in world.outcomes)
+    assert (first, last) == ([], [])
+    assert ":new'. If you have renamed the agent, its old memory is unused." in line
 
 
 BUDGET_CHECKS = [

@@ -5,7 +5,8 @@ from contextlib import nullcontext, suppress
 from typing import Annotated, TypedDict
 
 import pytest
-from budget_cases import BUDGET_CHECKS
+from budget_cases import BUDGET_CHECKS, log_of
+from comparison import Pattern
 from context_cases import CHECKS, check_parallel_changes
 from langchain.agents import AgentState, create_agent
 from langchain.agents.middleware import PIIDetectionError, PIIMiddleware, after_agent
@@ -139,6 +140,18 @@ def test_a_replay_fails_if_the_node_that_is_due_has_been_renamed(bench, stop, de
     assert "'send'" in str(failure)
 
 
+def test_a_replay_fails_if_a_node_of_a_subgraph_in_a_thread_has_been_renamed(bench):
+    async def handler(task):
+        def outer(state):
+            name = "send" if task.attempt == 1 else "post"
+            return sequence(**{name: lambda _: interrupt("Who?") and None}).compile().invoke(state)
+
+        await run(task, sequence(outer=outer).compile())
+
+    bench.use(handler)
+    assert "no longer has the node 'send'" in str(bench.failure(answers=["Me."]))
+
+
 def test_a_replay_fails_if_the_target_of_a_begun_join_has_been_renamed(bench):
     async def handler(task):
         target = "send" if task.attempt == 1 else "post"
@@ -181,6 +194,14 @@ def test_budgets_and_names(comparison, check):
         return run(task, create_agent(model, [tool], name=name), **options)
 
     check(comparison, run_agent)
+
+
+def test_a_renamed_graph_with_its_own_input_reports_the_unused_memory(comparison):
+    async def handler(world, task):
+        await run(task, sequence(idle=lambda _: None).compile(name=task.text), {"messages": [task.text]})
+
+    world = comparison.on_muster(Pattern("", None, None, handler, turns=("old", "new", "new")))
+    assert [len(log_of(comparison, outcome)) for outcome in world.outcomes] == [0, 1, 0]
 
 
 class Counted(MessagesState):

@@ -1,11 +1,12 @@
 """What a step changes in a run's context, a replay changes in the same way."""
 
+import asyncio
 import json
 from dataclasses import dataclass, field
 
 import pytest
-from agents import Agent, RunContextWrapper, RunHooks, function_tool
-from budget_cases import BUDGET_CHECKS
+from agents import Agent, RunContextWrapper, RunHooks, Runner, function_tool
+from budget_cases import BUDGET_CHECKS, check_uncounted_agent
 from context_cases import CHECKS, check_lost_changes, outcome_of
 from openai_agents_runs import config, tool
 from pydantic import BaseModel
@@ -207,9 +208,17 @@ def test_a_replay_stops_at_what_a_hook_has_stored_on_itself(comparison):
     assert (failure.code, "calls`" in str(failure)) == ("replay_diverged", True)
 
 
+def run_agent(world, task, tool, name="a", **options):
+    return run(task, Agent(name, tools=[function_tool(tool)]), run_config=config(world), **options)
+
+
 @pytest.mark.parametrize("check", BUDGET_CHECKS)
 def test_budgets_and_names(comparison, check):
-    def run_agent(world, task, tool, name="a", **options):
-        return run(task, Agent(name, tools=[function_tool(tool)]), run_config=config(world), **options)
-
     check(comparison, run_agent)
+
+
+def test_an_agent_in_a_thread_fails_a_task_with_a_budget(comparison):
+    def run_in_thread(world):
+        return asyncio.to_thread(Runner.run_sync, Agent("inner"), "go", run_config=config(world))
+
+    check_uncounted_agent(comparison, run_agent, run_in_thread)

@@ -5,7 +5,7 @@ import pickle
 from contextlib import suppress
 
 import pytest
-from budget_cases import BUDGET_CHECKS
+from budget_cases import BUDGET_CHECKS, check_uncounted_agent, look, send
 from comparison import Pattern, cost, usage_of
 from interrupted_answers import check_interrupted_answers
 from pydantic_ai import (
@@ -18,7 +18,7 @@ from pydantic_ai import (
     TextPart,
     Tool,
 )
-from pydantic_ai.capabilities import NativeCompaction
+from pydantic_ai.capabilities import NativeCompaction, ProcessHistory
 from pydantic_ai.models.fallback import FallbackModel
 from pydantic_ai.models.function import FunctionModel
 from pydantic_ai.models.test import TestModel as FixedModel
@@ -57,7 +57,7 @@ def test_a_delegate_or_an_amount_that_is_not_counted_causes_a_warning(comparison
 
         return await run(task, Agent(model(world), tools=[plainly]))
 
-    world = comparison.with_budget(Pattern("", replies(call("plainly"), plain=[]), None, handler), tokens=99)
+    world = comparison.with_budget(Pattern("", replies(call("plainly"), plain=[]), None, handler), requests=9)
     amount, delegate = world.outcomes[0].task.get()["warnings"]
     assert (amount["code"], delegate["code"]) == ("usage_missing", "usage_missing")
     assert "'cost'" in amount["message"]
@@ -144,12 +144,40 @@ def test_the_stated_tokens_of_an_interrupted_answer_count(comparison):
     check_interrupted_answers(comparison, lambda world, task: run(task, Agent(model(world))))
 
 
+def run_agent(world, task, tool, name="a", **options):
+    return run(task, Agent(model(world), name=name, tools=[tool]), **options)
+
+
 @pytest.mark.parametrize("check", BUDGET_CHECKS)
 def test_budgets_and_names(comparison, check):
-    def run_agent(world, task, tool, name="a", **options):
-        return run(task, Agent(model(world), name=name, tools=[tool]), **options)
-
     check(comparison, run_agent)
+
+
+def test_a_delegate_that_is_not_counted_fails_a_task_with_a_budget(comparison):
+    check_uncounted_agent(comparison, run_agent, lambda world: Agent(model(world)).run("go"))
+
+
+def test_a_delegate_whose_model_reports_nothing_fails_a_task_with_a_budget(comparison):
+    class Silent(FixedModel):
+        async def request(self, *args):
+            return ModelResponse([TextPart("Hi.")])
+
+    async def look(ctx: RunContext):
+        await Agent(Silent()).run("go", usage=ctx.usage)
+
+    ending = send(comparison, lambda world, task: run_agent(world, task, look), "go", budget={"tokens": 1000})
+    assert ending == ("usage_missing", 1, {"usage_missing"})
+
+
+def test_an_agent_that_a_hook_runs_fails_a_task_with_a_budget(comparison):
+    async def shorten(messages):
+        await Agent(FixedModel()).run("go")
+        return messages
+
+    def handler(world, task):
+        return run_agent(world, task, look, capabilities=[ProcessHistory(shorten)])
+
+    assert send(comparison, handler, "go", budget={"tokens": 1000}) == ("usage_missing", 0, {"usage_missing"})
 
 
 @pytest.mark.parametrize("is_upgraded", [False, True])

@@ -1,50 +1,54 @@
-// Warns if a tool, a callback or a hook calls the AI SDK directly, so that no budget counts the tokens.
+// Notices if a tool, a callback or a hook calls the AI SDK directly, so that no budget counts the tokens.
 //
 // The tokens are not counted here, because the application may report them with `task.use`.
 
+import { AsyncLocalStorage } from "node:async_hooks";
 import * as ai from "ai";
-import { currentContext } from "../worker/attempt/attempt.js";
-import { ownReportCount } from "../worker/operations/usage.js";
-import type { Scope } from "../worker/replay/scope.js";
-import { type AgentRun, currentRun } from "./run.js";
+import type { Attempt } from "../worker/attempt/attempt.js";
+import { ownReportCount, use } from "../worker/operations/usage.js";
+import { noteUncounted, UNCOUNTED_RUNS } from "./uncounted-usage.js";
 
 interface CallWatch {
-  /** The handler or step in which the run makes its own calls. Its tools and callbacks run in nested steps. */
-  ownScope: Scope | undefined;
-  /** The calls in that scope. One is the run's own, and any other comes from a hook such as `prepareStep`. */
-  ownScopeCallCount: number;
-  hasDirectCall: boolean;
+  attempt: Attempt;
+  /** How often the application had reported usage when the watch began. */
+  reportCount: number;
+  /** The calls that are neither the adapter's own nor reported yet. */
+  directCallCount: number;
 }
 
-const watches = new WeakMap<AgentRun, CallWatch>();
+const currentWatch = new AsyncLocalStorage<CallWatch>();
 let isRegistered = false;
 
 function noteCall({ operationId }: { operationId: string }): void {
-  const run = currentRun.getStore();
-  const watch = run && watches.get(run);
-  const isModelCall = /^ai\.(generate|stream)(Text|Object)$/.test(operationId);
-  if (!watch || !isModelCall) return;
-
-  const isInOwnScope = currentContext.getStore()?.scope === watch.ownScope;
-  if (isInOwnScope) watch.ownScopeCallCount += 1;
-  if (!isInOwnScope || watch.ownScopeCallCount > 1) watch.hasDirectCall = true;
+  const watch = currentWatch.getStore();
+  if (watch && /^ai\.(generate|stream)(Text|Object)$/.test(operationId)) watch.directCallCount += 1;
 }
 
-/** Runs `work`, which is one call of the AI SDK by `run`. */
-export async function watchingDirectCalls<Result>(run: AgentRun, work: () => Promise<Result>): Promise<Result> {
+/** Runs `work`, in which the adapter calls the AI SDK `ownCallCount` times, and reports any further calls. */
+export async function watchingDirectCalls<Result>(
+  attempt: Attempt,
+  { ownCallCount }: { ownCallCount: number },
+  work: () => Promise<Result>,
+): Promise<Result> {
   // A telemetry integration is the AI SDK's hook for all calls of a process.
   if (!isRegistered && "registerTelemetry" in ai) ai.registerTelemetry({ onStart: noteCall });
   isRegistered = true;
 
-  const { attempt } = run;
-  const reportCount = ownReportCount(attempt);
-  const watch: CallWatch = { ownScope: currentContext.getStore()?.scope, ownScopeCallCount: 0, hasDirectCall: false };
-  watches.set(run, watch);
-
+  const watch: CallWatch = { attempt, reportCount: ownReportCount(attempt), directCallCount: -ownCallCount };
   try {
-    return await work();
+    return await currentWatch.run(watch, work);
   } finally {
-    const hasReported = ownReportCount(attempt) > reportCount;
-    if (watch.hasDirectCall && !hasReported && !attempt.hasEnded) attempt.warn("usage_missing");
+    await reportDirectCalls(watch);
   }
+}
+
+/** Call this before a model request too, because a hook such as `prepareStep` may have called the AI SDK. */
+export async function reportDirectCalls(watch = currentWatch.getStore()): Promise<void> {
+  if (!watch || watch.directCallCount <= 0) return;
+  const { attempt, reportCount, directCallCount } = watch;
+  watch.directCallCount = 0;
+  if (attempt.hasEnded || ownReportCount(attempt) > reportCount) return;
+
+  noteUncounted(attempt, "a direct call of the AI SDK", "tokens", "cost");
+  if (attempt.hasBudget) await use(attempt, { [UNCOUNTED_RUNS]: directCallCount });
 }

@@ -186,7 +186,7 @@ export async function run(task: WorkerTask<unknown>, agent: object, options: obj
     let result: Result | undefined;
     for (;;) {
       try {
-        result = await watchingDirectCalls(agentRun, async () => readToEnd(agentRun, await start(call)));
+        result = await callToEnd(agentRun, () => start(call));
       } catch (error) {
         if (!(error instanceof StopReached) || !result) throw error;
         history.push(...error.responses);
@@ -259,7 +259,7 @@ async function writeSummary(
     { ...modelSettings, maxRetries, timeout, abortSignal } as Settings,
     true,
   );
-  const result = await currentRun.run(agentRun, async () => readToEnd(agentRun, await start({ messages })));
+  const result = await currentRun.run(agentRun, () => callToEnd(agentRun, () => start({ messages })));
 
   const text = (await result.text).trim();
   const reason = await result.finishReason;
@@ -285,6 +285,9 @@ async function checkFinishReason({ attempt, acceptsTruncated }: AgentRun, result
   }
   attempt.warn("answer_truncated");
 }
+
+const callToEnd = (agentRun: AgentRun, start: () => Result | PromiseLike<Result>): Promise<Result> =>
+  watchingDirectCalls(agentRun.attempt, { ownCallCount: 1 }, async () => readToEnd(agentRun, await start()));
 
 /** Reads an AI SDK call to its end. The SDK only reports errors in its stream, so this function throws them. */
 async function readToEnd(agentRun: AgentRun, result: Result): Promise<Result> {

@@ -5,7 +5,8 @@ import type { ModelMessage, ToolContent } from "ai";
 import { NO_ANSWER } from "../client/history/normalization.js";
 import type { History } from "../client/history/history.js";
 import type { FilePart } from "../client/tasks/parts.js";
-import type { Attempt } from "../worker/attempt/attempt.js";
+import type { Turn } from "../client/values.js";
+import { type Attempt, logToTask } from "../worker/attempt/attempt.js";
 import { failIfNew } from "../worker/attempt/new-mistakes.js";
 import { Fatal } from "../worker/errors.js";
 import { attachmentsOf, attempts, readHistory, type WorkerTask } from "../worker/task.js";
@@ -90,14 +91,18 @@ export async function readMessages(
   const savedMessages = messages.map((message) => mapItems(message, withUrl));
   const inputMessages = typeof input === "string" ? [{ role: "user", content: input } as const] : input;
 
+  let hasEarlierAnswer = false;
+  function readTurn(turn: Turn): Turn {
+    hasEarlierAnswer ||= turn.status === "completed" && turn.id !== task.id;
+    return hideRefusedMessage(turn);
+  }
+
   // Load the newer messages before the files of the saved messages. All files share one size limit, and the newest
   // files should get the space first.
   const later =
     inputMessages ??
-    withUniqueCallIds(
-      messagesOf(await readHistory(attempt, { after: upto }, attachments, hideRefusedMessage)),
-      savedMessages,
-    );
+    withUniqueCallIds(messagesOf(await readHistory(attempt, { after: upto }, attachments, readTurn)), savedMessages);
+  if (name !== null && upto === undefined && hasEarlierAnswer) logMissingMemory(name);
   const earlier = await withFiles(attachments, savedMessages, files, () => attempt.warn("history_shortened"));
   const allMessages = [...earlier, ...later];
 
@@ -109,6 +114,14 @@ export async function readMessages(
   }
 
   return { messages: allMessages, save };
+}
+
+/** The server does not list a conversation's memories, so the line cannot name the unused one. */
+function logMissingMemory(name: string): void {
+  const text =
+    `No earlier turn has saved the memory '${name}'. If you have renamed the agent, its old memory is unused. To ` +
+    "keep using it, pass its name to run() as `memory`.";
+  logToTask("warning", () => text);
 }
 
 /**

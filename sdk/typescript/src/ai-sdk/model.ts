@@ -3,6 +3,7 @@
 
 import * as ai from "ai";
 import { acquire } from "../worker/operations/usage.js";
+import { reportDirectCalls } from "./direct-calls.js";
 import { asFatal, classifyModelError } from "./errors.js";
 import { withUrl } from "./files.js";
 import { type Chunk, type Model, ResponseParts } from "./parts.js";
@@ -53,6 +54,7 @@ export function recordedModel(
     const { chunks, response } = await run.step(
       { name: "model", retries: maxRetries, backoffMs: BACKOFF_MS, repeatable: true },
       async (): Promise<RecordedResponse> => {
+        await reportDirectCalls();
         await failIfBudgetIsBlind(run.attempt);
         // Wait until the task's rate limits allow one more request.
         await acquire(run.attempt, { requests: 1 });

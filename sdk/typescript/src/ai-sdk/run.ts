@@ -13,6 +13,7 @@ import { attempts, type WorkerTask } from "../worker/task.js";
 import { asJson, ToolCallTracker } from "./calls.js";
 import { CODE, type Roots } from "./context/changes.js";
 import { TrackedStep } from "./context/steps.js";
+import { watchingDirectCalls } from "./direct-calls.js";
 import { msLeft } from "./limits.js";
 import type { Cost } from "./usage.js";
 
@@ -138,7 +139,9 @@ export class AgentRun {
 
     this.throwIfFailed();
     try {
-      return await this.step(options, () => tracked.track(work));
+      return await this.step(options, () =>
+        watchingDirectCalls(this.attempt, { ownCallCount: 0 }, () => tracked.track(work)),
+      );
     } finally {
       tracked.restore(record);
     }

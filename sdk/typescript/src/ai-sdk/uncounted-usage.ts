@@ -23,6 +23,12 @@ interface TaskFields {
   warnings?: { code: string }[];
 }
 
+/**
+ * The meter of the direct calls of the AI SDK. A replay skips the tool that made such a call, so only this meter tells
+ * a later attempt that the task's totals are too low.
+ */
+export const UNCOUNTED_RUNS = "uncounted_runs";
+
 const KINDS = new Set<Kind>(["tokens", "cost"]);
 const byAttempt = new WeakMap<Attempt, Uncounted>();
 
@@ -63,7 +69,8 @@ export async function failIfBudgetIsBlind(attempt: Attempt): Promise<void> {
   if (limited) {
     const message =
       `a budget limits the task's ${limited}, but a model request has not reported that amount. Use a model that ` +
-      "reports its usage, return every model's cost from `cost`, or report the amount with `use`";
+      "reports its usage, start every agent with run(), return every model's cost from `cost`, or report the amount " +
+      "with `use`";
     attempt.failWith(fatalError(message, "usage_missing"));
     attempt.throwIfEnded();
   }
@@ -73,7 +80,8 @@ export async function failIfBudgetIsBlind(attempt: Attempt): Promise<void> {
 async function kindsThatEarlierAttemptsLack(attempt: Attempt): Promise<Set<Kind>> {
   const { id, warnings = [] } = attempt.task as TaskFields;
   if (!warnings.some(({ code }) => code === "usage_missing")) return new Set();
-  return KINDS.difference(kindsOf(Object.keys((await usageOf(attempt, id)).own)));
+  const meters = Object.keys((await usageOf(attempt, id)).own);
+  return meters.includes(UNCOUNTED_RUNS) ? KINDS : KINDS.difference(kindsOf(meters));
 }
 
 /** A claim says only that some budget applies, so this reads the owner's rules and the nearest task's budget. */

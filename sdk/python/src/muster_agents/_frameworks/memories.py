@@ -7,8 +7,10 @@ from weakref import WeakKeyDictionary
 
 from .._attempt.attempt import Attempt
 from .._attempt.new_mistakes import fail_if_new
+from .._shared.documents import Turn
 from .._shared.errors import Fatal
 from .._shared.option_names import inapplicable_option
+from .._shared.values import now_ms
 from .._worker.task import Task
 
 # The memory names of the runs that have not ended.
@@ -42,6 +44,19 @@ def using_memory(attempt: Attempt, name: str | None, *, has_own_input: bool) -> 
         yield
     finally:
         names.discard(name)
+
+
+def log_missing_memory(attempt: Attempt, name: str, turns: list[Turn]) -> None:
+    """Call this if no turn has saved the memory `name`. `turns` ends with the current turn.
+
+    The server does not list a conversation's memories, so the line cannot name the unused one.
+    """
+    if any(turn["status"] == "completed" for turn in turns[:-1]):
+        text = (
+            f"No earlier turn has saved the memory {name!r}. If you have renamed the agent, its old memory is "
+            "unused. To keep using it, pass its name to run() as `memory`."
+        )
+        attempt.replay.logs.add(attempt.scope(), "warning", text, now_ms())
 
 
 class SavedMemory:

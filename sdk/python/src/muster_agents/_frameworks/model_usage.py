@@ -19,6 +19,7 @@ from .._shared.errors import Fatal
 from .._shared.options import Amount
 from .failures import fail_task, fatal_error
 from .response_parts import TRUNCATION_REASONS
+from .uncounted_runs import report_uncounted_runs
 from .uncounted_usage import fail_if_budget_is_blind, note_uncounted
 
 # The names that OpenAI-compatible servers use for these counts.
@@ -60,6 +61,7 @@ class ModelMeter:
 
     async def acquire(self) -> None:
         """Waits for capacity for one request. Call this first in the request's step."""
+        await report_uncounted_runs()
         await fail_if_budget_is_blind(self.attempt)
         await meters.acquire(self.attempt, {"requests": 1})
 

@@ -14,6 +14,10 @@ from .._rest.api import path_of
 from .._shared.errors import NotFound, Unauthorized
 from .failures import fail_task, fatal_error
 
+# The meter of the agents that have run outside the adapter. A replay skips the tool that ran such an agent, so only
+# this meter tells a later attempt that the task's totals are too low.
+UNCOUNTED_RUNS = "uncounted_runs"
+
 
 @dataclass
 class _Uncounted:
@@ -46,7 +50,8 @@ async def fail_if_budget_is_blind(attempt: Attempt) -> None:
     if limited := kinds & await _limited_kinds(attempt):
         message = (
             f"a budget limits the task's {min(limited)}, but a model request has not reported that amount. Use a "
-            "model that reports its usage, return every model's cost from `cost`, or report the amount with `use`"
+            "model that reports its usage, start every agent with run(), return every model's cost from `cost`, or "
+            "report the amount with `use`"
         )
         fail_task(attempt, fatal_error(message, "usage_missing"))
     uncounted.harmless_kinds |= kinds
@@ -56,7 +61,8 @@ async def _kinds_that_earlier_attempts_lack(attempt: Attempt) -> set[str]:
     task: Any = attempt.task
     if not any(warning["code"] == "usage_missing" for warning in task.get("warnings", ())):
         return set()
-    return {"tokens", "cost"} - _kinds_of((await _usage_of(attempt, task["id"]))["own"])
+    meters = (await _usage_of(attempt, task["id"]))["own"]
+    return {"tokens", "cost"} - _kinds_of(() if UNCOUNTED_RUNS in meters else meters)
 
 
 async def _limited_kinds(attempt: Attempt) -> set[str]:

@@ -21,6 +21,7 @@ from langchain_core.runnables import RunnableConfig
 from langgraph.channels import UntrackedValue
 from langgraph.checkpoint.base import CheckpointTuple
 from langgraph.config import get_config
+from langgraph.pregel._loop import PregelLoop
 from langgraph.types import Command
 
 from .._attempt.attempt import node_key, node_output, node_started
@@ -39,7 +40,7 @@ from ._context import NodeContexts
 from ._journal import Journal, JournalEntry
 from ._limits import UsedLimits
 from ._memory import Graph, Memory
-from ._next_nodes import check_loading_subgraph, check_next_nodes
+from ._next_nodes import check_next_nodes
 from ._records import Row, StepResult, Stop
 from ._saver import Saver, Writes
 from ._sent_messages import SentMessages
@@ -142,13 +143,25 @@ class Invocation:
             # subgraph afresh.
             configurable[_RESUMING] = False
             self._limits.forget(configurable["checkpoint_ns"])
-        if configurable.get(_RESUMING) and configurable.get("checkpoint_ns"):
-            self._check_subgraph(saved)
 
         self._run.view.mark_known(saved.checkpoint["channel_values"])
         for _, channel, value in saved.pending_writes or ():
             self._run.view.mark_known({channel: value})
         return self._limits.restore(config, saved)
+
+    def on_begin(self, loop: PregelLoop) -> None:
+        """Checks a subgraph that resumes."""
+        config = loop.checkpoint_config
+        if not (config["configurable"].get(_RESUMING) and config["configurable"].get("checkpoint_ns")):
+            return
+
+        writes = loop.checkpoint_pending_writes
+        saved = CheckpointTuple(config, loop.checkpoint, loop.checkpoint_metadata, pending_writes=writes)
+        try:
+            check_next_nodes(saved, loop.nodes, loop.specs)
+        except ReplayDiverged as error:
+            # The node or the tool that runs the subgraph might catch the error.
+            fail_task(self._run.task._attempt, error)
 
     def on_checkpoint(self, config: RunnableConfig, row: Row) -> None:
         if self._journal:
@@ -182,13 +195,6 @@ class Invocation:
         run = self._run
         if saved := run.saver.get_tuple({"configurable": {"thread_id": run.saver.thread}}):
             check_next_nodes(saved, run.graph.nodes, run.graph.channels)
-
-    def _check_subgraph(self, saved: CheckpointTuple) -> None:
-        try:
-            check_loading_subgraph(saved)
-        except ReplayDiverged as error:
-            # The node or the tool that runs the subgraph might catch the error.
-            fail_task(self._run.task._attempt, error)
 
     async def _step(self, *_: Any) -> Any:
         """The function that each step runs. It streams the graph's output, and returns the new checkpoint
@@ -271,6 +277,8 @@ class Invocation:
 
     async def _start(self) -> Journal:
         await self._run.memory.load(self._run.saver)
+        if not self._run.id:
+            await self._run.memory.log_if_missing()
         if self._has_replayed:
             self._check_next_nodes_exist()
         if self._input is ...:

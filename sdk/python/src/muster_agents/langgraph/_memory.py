@@ -18,13 +18,13 @@ from langgraph.pregel import Pregel
 
 from .._attempt.attempt import Attempt
 from .._attempt.new_mistakes import fail_if_new
-from .._frameworks.memories import reject_nested_memory
+from .._frameworks.memories import log_missing_memory, reject_nested_memory
 from .._frameworks.refused_messages import without_refused
 from .._frameworks.state_files import StateFiles
 from .._messages.exchanges import NO_MESSAGE
 from .._messages.history import History, openai_file, without_message
 from .._messages.reasoning import object_at
-from .._operations.task_files import history_of, read_turns
+from .._operations.task_files import fetch_turns, history_of, read_turns
 from .._shared.documents import Turn
 from .._shared.errors import Fatal, make_fatal
 from .._shared.option_names import inapplicable_option
@@ -113,6 +113,12 @@ class Memory:
         saver.values.files = self._files
         saver.load(self._saved_state)
         self._is_loaded = True
+
+    async def log_if_missing(self) -> None:
+        if self._name is not None and not self._saved_state:
+            attempt = self._task._attempt
+            turns = self._turns or await fetch_turns(attempt, after=None, last=None)
+            log_missing_memory(attempt, self._name, turns)
 
     def _reject_thread(self) -> None:
         reason = "Muster selects the graph's state by conversation and `memory` name"

@@ -3,12 +3,9 @@
 Without this check, LangGraph would skip a node that was renamed or removed, and end as if the graph had finished.
 """
 
-import sys
-import traceback
 from collections.abc import Container
 
 from langgraph.checkpoint.base import CheckpointTuple
-from langgraph.pregel._loop import PregelLoop
 from langgraph.types import Send
 
 from .._shared.errors import ReplayDiverged
@@ -40,17 +37,6 @@ def check_next_nodes(saved: CheckpointTuple, nodes: Container[str], channels: Co
                 f"the graph no longer has the node {missing[0]!r}, which this task must run next: "
                 "restore that node"
             )
-
-
-def check_loading_subgraph(saved: CheckpointTuple) -> None:
-    """Checks the subgraph that is loading this checkpoint.
-
-    A node may create its subgraph as it runs, and LangGraph does not tell the checkpointer which graph is asking.
-    So the graph can only be found on the call stack.
-    """
-    for frame, _ in traceback.walk_stack(sys._getframe()):
-        if isinstance(loop := frame.f_locals.get("self"), PregelLoop):
-            return check_next_nodes(saved, loop.nodes, loop.specs)
 
 
 def _has_arrivals(value: object) -> bool:

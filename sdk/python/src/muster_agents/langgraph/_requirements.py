@@ -11,7 +11,9 @@ FRAMEWORK.check(
             INTERRUPT=__interrupt__ NULL_TASK_ID=00000000-0000-0000-0000-000000000000 PREVIOUS=__previous__
             RETURN=__return__ TASKS=__pregel_tasks""",
         "langgraph.graph.state": "_CHANNEL_BRANCH_TO=branch:to:{}",
-        "langgraph.pregel._loop": "PregelLoop",
+        "langgraph.pregel._loop": """
+            PregelLoop._first PregelLoop.checkpointer PregelLoop.checkpoint PregelLoop.checkpoint_config
+            PregelLoop.checkpoint_metadata PregelLoop.checkpoint_pending_writes PregelLoop.nodes PregelLoop.specs""",
         "langgraph.pregel.main": "_coerce_context",
     }
 )

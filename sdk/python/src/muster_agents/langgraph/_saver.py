@@ -11,6 +11,7 @@ and the value's id in `Pieces`.
 import copy
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass, replace
+from functools import wraps
 from typing import Any, Protocol
 
 from langchain_core.runnables import RunnableConfig
@@ -25,6 +26,7 @@ from langgraph.checkpoint.base import (
 from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.checkpoint.serde import types as serde_types
 from langgraph.checkpoint.serde.base import SerializerProtocol
+from langgraph.pregel._loop import PregelLoop
 
 from .._frameworks.state_files import StateFiles
 from ._pieces import Pieces
@@ -37,11 +39,15 @@ _BY_REFERENCE = "muster"
 # this channel version. LangGraph never generates this version, so there can be no collision.
 _SEED_VERSION = "0"
 
+_original_first = PregelLoop._first
+
 
 class SaverListener(Protocol):
     """Is notified of the checkpointer's activity. Its methods can be called in any thread."""
 
     def on_load(self, config: RunnableConfig, saved: CheckpointTuple) -> CheckpointTuple: ...
+
+    def on_begin(self, loop: PregelLoop) -> None: ...
 
     def on_checkpoint(self, config: RunnableConfig, row: Row) -> None: ...
 
@@ -263,3 +269,18 @@ def _references_in(row: Row) -> list[str]:
     if "writes" in row:
         return [reference for _, reference in row["writes"]]
     return [row["checkpoint"], *row["values"].values(), *row.get("transcripts", {}).values()]
+
+
+@wraps(_original_first)
+def _announced_first(loop: PregelLoop, *args: Any, **options: Any) -> Any:
+    """Tells Muster's checkpointer which graph has loaded a checkpoint. Elsewhere, this only calls the original method.
+
+    The method is replaced for the whole process, because a node may create its subgraph as it runs, and LangGraph
+    tells neither the checkpointer nor the callbacks which graph that is.
+    """
+    if isinstance(loop.checkpointer, Saver) and loop.checkpointer.listener:
+        loop.checkpointer.listener.on_begin(loop)
+    return _original_first(loop, *args, **options)
+
+
+PregelLoop._first = _announced_first  # type: ignore[method-assign,assignment]

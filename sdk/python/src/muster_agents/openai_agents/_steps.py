@@ -110,7 +110,7 @@ class Steps:
         tracked = TrackedStep(attempt, f"the step {name!r}", roots)
 
         async def perform(*_identity: object) -> Object:
-            with watching_uncounted_runs(self.task._attempt):
+            async with watching_uncounted_runs(self.task._attempt):
                 result = await tracked.track(work)
             self.raise_if_fatal()
             recorded: Object = {_RESULT_KEY: result, **extras} if extras or _has_extras(result) else result

@@ -194,10 +194,10 @@ async def _run_recorded(
             # run, `counted_by_steps` keeps that tool from counting the same usage again.
             metering(task._attempt, cost, accept_truncated) as meter,
             approving(chosen_approver, was_ignored=not approver),
-            watching_uncounted_runs(task._attempt),
             counted_by_steps(options) as run_options,
         ):
-            result = await agent.run(**run_options)
+            async with watching_uncounted_runs(task._attempt):
+                result = await agent.run(**run_options)
     except _FATAL_ERRORS as error:
         make_fatal(error)
         raise

@@ -100,13 +100,15 @@ async def counting_delegates(usage: RunUsage) -> AsyncIterator[None]:
     """
     delegated = _DelegatedUsage(usage, copy(usage))
     token = _delegated.set(delegated)
-    try:
-        with watching_uncounted_runs(current_meter.get().attempt):
+    async with watching_uncounted_runs(current_meter.get().attempt):
+        try:
             yield
-    finally:
-        _delegated.reset(token)
-        used = usage - delegated.counted
-        await current_meter.get().report(None, _usage_of(used), used.requests)
+        finally:
+            _delegated.reset(token)
+            used = usage - delegated.counted
+            if used.requests and not _usage_of(used):
+                note_uncounted_run("an agent")
+            await current_meter.get().report(None, _usage_of(used), used.requests)
 
 
 @contextmanager
