@@ -33,7 +33,8 @@ const CACHED_OWNERS_MAX: usize = 65_536;
 const EXCESS_BYTES_MIN: u64 = 8 * 1024 * 1024;
 /// How long a node caches the total that it has read from the store.
 const CACHE_TTL_MS: u64 = 1_000;
-/// How long a request waits for a read or a count. After that, the request uses the estimate.
+/// How long a request waits for a cached total to be refreshed. After that, the request uses the
+/// estimate.
 const WAIT_MAX: Duration = Duration::from_secs(1);
 /// The pause between two periodic recounts of an owner's rows, as a multiple of the last recount's
 /// duration.
@@ -50,6 +51,8 @@ const COUNT_TIMEOUT_MS: i64 = 600_000;
 struct CachedUsage {
     /// The total in the store, plus the bytes that this node has flushed since it read that total.
     bytes: EstimatedTotal,
+    /// `true` once the store's total has been read. Until then, `bytes` says nothing.
+    is_loaded: bool,
     /// `true` if this node's last count of the owner's rows found the quota full. Deleting data
     /// resets the flag.
     is_counted_full: bool,
@@ -139,6 +142,10 @@ impl Quotas {
 
     /// Records the bytes of new work, or rejects the work if the owner has reached the quota.
     pub async fn admit(self: &Arc<Self>, owner: QuotaOwner, bytes: usize) -> Result<(), Refusal> {
+        if self.limit_for(owner).is_some() {
+            self.load_total(owner).await?;
+        }
+
         if self.needs_refresh(owner) {
             // If the refresh is slow, the request continues with the current estimate.
             let _ = tokio::time::timeout(WAIT_MAX, async {
@@ -296,6 +303,15 @@ impl Quotas {
         count_result
     }
 
+    /// Reads the owner's total unless it is cached. This has no time limit, because there is no
+    /// estimate to fall back on.
+    async fn load_total(&self, owner: QuotaOwner) -> StoreResult<()> {
+        if self.usage.upsert(owner, |usage| usage.is_loaded) {
+            return Ok(());
+        }
+        self.reload_total(owner).await
+    }
+
     async fn reload_total(&self, owner: QuotaOwner) -> StoreResult<()> {
         // Extend the cached value's lifetime first, so that other requests do not wait for this
         // read.
@@ -307,8 +323,10 @@ impl Quotas {
         // the store's total and the in-memory total.
         let _flush_guard = self.flushing.lock().await;
         let bytes = self.store.stored_bytes(owner).await?;
-        self.usage
-            .with(&owner, |usage| usage.bytes.set_count(bytes));
+        self.usage.with(&owner, |usage| {
+            usage.bytes.set_count(bytes);
+            usage.is_loaded = true;
+        });
         Ok(())
     }
 
