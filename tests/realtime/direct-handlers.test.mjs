@@ -40,9 +40,8 @@ describe("direct messages to agents", () => {
   test("a peer's message is stored as one task, which names the peer", async () => {
     const agent = await boundAgent({ peers: true });
     const page = await world.peer("ada", { peerMetadata: { role: "editor" } });
-    for (const data of ["yes", "yes again"]) {
-      assert.equal((await send(page, agent, data, { idempotencyKey: "k" })).type, "ack");
-    }
+    for (const _ of [1, 2]) assert.equal((await send(page, agent, "yes", { idempotencyKey: "k" })).type, "ack");
+    assert.equal((await send(page, agent, "no", { idempotencyKey: "k" })).code, "idempotency_mismatch");
 
     const [task, ...others] = await tasksOf(agent);
     assert.deepEqual(others, []);
@@ -99,6 +98,32 @@ describe("direct messages to agents", () => {
     const connection = await connect(`/v1?token=${colleague.key}`);
     for (const _ of [1, 2]) assert.equal((await send(connection, agent, "once", { idempotencyKey: "k" })).type, "ack");
     assert.equal((await tasksOf(agent)).length, 1);
+  });
+
+  test("a repeated frame reaches a connection once, also from a publishable key", async () => {
+    const agent = await boundAgent({ peers: true });
+    const key = await world.app.makeKey({ type: "publishable", channel_patterns: ["**"], actions: ["send"] });
+    const recipients = [
+      [agent, await connect(`/v1/listen?direct=true&token=${agent.key}`)],
+      [{ peerId: "bo" }, await world.peer("bo")],
+    ];
+    for (const sender of [await world.peer("ada"), await connect(`/v1?key=${key.id}`)]) {
+      for (const [recipient, connection] of recipients) {
+        for (const data of ["first", "first", "second"]) {
+          assert.equal((await send(sender, recipient, data, { idempotencyKey: data })).type, "ack");
+        }
+        for (const data of ["first", "second"]) assert.equal((await connection.next("direct")).data, data);
+      }
+    }
+  });
+
+  test("a key that found no recipient can be used again", async () => {
+    const page = await world.peer("ada");
+    const greet = () => send(page, { peerId: "late" }, "hello", { idempotencyKey: "k" });
+    assert.equal((await greet()).code, "peer_not_found");
+    const late = await world.peer("late");
+    assert.equal((await greet()).type, "ack");
+    assert.equal((await late.next("direct")).data, "hello");
   });
 
   test("a request that is repeated with the header Idempotency-Key creates one task", async () => {

@@ -7,6 +7,7 @@
 //!
 //! A peer with a token was admitted by the app's owner, who also owns the app's agents. An anonymous
 //! peer is a stranger, so its message to an agent is held back until the agent's settings are known.
+//! A message with an idempotency key is held back until the key is stored.
 //!
 //! Terms used here:
 //! * A *peer* is a client of the realtime (publish/subscribe) channels.
@@ -19,16 +20,15 @@ use std::sync::{Arc, Once};
 
 use muster_protocol::agents::account::Principal;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
-use muster_protocol::base::idempotency::{Hash, hash};
-use muster_protocol::base::ids::{AgentId, AppId, MessageId, TaskId};
+use muster_protocol::base::idempotency::{Hash, derive_id, hash};
+use muster_protocol::base::ids::{AgentId, AppId, TaskId};
 use muster_protocol::base::json::Json;
 use muster_protocol::base::text::hex;
 use muster_protocol::messages::message::MessageRequest;
 use muster_protocol::realtime::app::{AppPermission, KeyKind};
-use muster_protocol::realtime::bridge::{DIRECT_MESSAGE_TYPE, agent_of, peer_of};
+use muster_protocol::realtime::bridge::{DIRECT_MESSAGE_TYPE, agent_of};
 use muster_protocol::realtime::frame;
 use muster_protocol::realtime::grant::Grant;
-use muster_protocol::realtime::log::{KeyedMessage, MessageStamp, StoredPublication};
 use muster_protocol::realtime::problem::Problem;
 use muster_protocol::tasks::peer_messages::{PeerMessageTask, SendingPeer, storage_owner_of_peers};
 use muster_protocol::tasks::record::Task;
@@ -38,6 +38,7 @@ use serde::Serialize;
 use tokio::sync::oneshot;
 
 use super::directory::PeerDirectory;
+use super::held_back::HeldBackMessage;
 use super::publishing::PeerMessage;
 use super::usage::AppMeter;
 use crate::agents::addresses::AgentAddress;
@@ -48,12 +49,10 @@ use crate::runtime::reply::Reply;
 use crate::runtime::span;
 use crate::services::Core;
 
-/// How many messages from one sender to one agent may wait for the store.
+/// How many messages from one sender to one recipient may wait for the store.
 const WAITING_PER_SENDER_MAX: usize = 200;
 /// How many messages of one app may wait for the store on this node.
 const WAITING_PER_APP_MAX: usize = 2_000;
-/// A direct message has no sequence number. Its stored key has this one if the recipient was connected.
-const SEQ_IF_CONNECTED: u64 = 1;
 /// The newest version of the message protocol that needs no signature.
 const UNSIGNED_VERSION: &str = "1.1.0";
 
@@ -79,14 +78,21 @@ impl DirectRequest<'_> {
         self.agent.is_none() && self.grant.key.kind == KeyKind::Publishable
     }
 
-    /// Whether the message reaches no connection before its recipient is known to accept anonymous peers.
+    /// Whether the message reaches no connection before the store has been asked.
     fn is_held_back(&self, meter: &AppMeter) -> bool {
-        self.is_anonymous() && meter.is_bound() && agent_of(self.to).is_some()
+        let is_from_stranger = self.is_anonymous() && recipient_of(meter, self.to).is_some();
+        is_from_stranger || self.idempotency_key.is_some()
     }
 
-    fn key_hash(&self) -> Option<Hash> {
-        let parts = [self.to, self.message.from, self.idempotency_key?];
-        Some(hash(&parts.map(str::as_bytes)))
+    fn to_held_back(self) -> HeldBackMessage {
+        let key_hash = |key| hash(&[self.to, self.message.from, key].map(str::as_bytes));
+        HeldBackMessage {
+            app: self.grant.key.app,
+            to: self.to.to_owned(),
+            encoded: self.encode(),
+            key: self.idempotency_key.map(key_hash),
+            data_fingerprint: fingerprint(self.message.data),
+        }
     }
 
     /// Encodes the message for the recipient's connections.
@@ -99,6 +105,11 @@ impl DirectRequest<'_> {
     }
 }
 
+/// Returns the agent that has this peer id, if the app has agents.
+fn recipient_of(meter: &AppMeter, to: &str) -> Option<AgentId> {
+    agent_of(to).filter(|_| meter.is_bound())
+}
+
 /// A direct message to an agent, which may have to be stored.
 struct MessageToAgent {
     app: AppId,
@@ -108,14 +119,10 @@ struct MessageToAgent {
     recipient: AgentId,
     payload: Json,
     key: Option<Hash>,
-    /// Whether the message has reached a connection of the recipient.
-    is_connected: bool,
-    /// The encoded message of an anonymous peer, which the recipient's connections have yet to get.
-    held_back: Option<Json>,
 }
 
 impl MessageToAgent {
-    fn new(request: DirectRequest<'_>, recipient: AgentId, is_connected: bool) -> Self {
+    fn new(request: DirectRequest<'_>, recipient: AgentId) -> Self {
         #[derive(Serialize)]
         struct Payload<'a> {
             data: &'a Json,
@@ -149,8 +156,6 @@ impl MessageToAgent {
             recipient,
             payload: Json::from_value(&Payload { data }),
             key,
-            is_connected,
-            held_back: request.is_anonymous().then(|| request.encode()),
         }
     }
 }
@@ -159,11 +164,11 @@ impl MessageToAgent {
 #[derive(Default)]
 struct WaitingInApp {
     count: usize,
-    /// The key is [`SendingPeer::quota_key`].
+    /// The key is [`SendingPeer::quota_key`], or a hash of both peer ids if the recipient is not an agent.
     senders: HashMap<[u8; 16], WaitingFromSender>,
 }
 
-/// The messages from one sender to one agent that wait for the store. They are stored one at a time,
+/// The messages from one sender to one recipient that wait for the store. They are stored one at a time,
 /// so that they keep their order, and so that each sees the exact number of the sender's open tasks.
 #[derive(Default)]
 struct WaitingFromSender {
@@ -258,83 +263,18 @@ impl DirectMessages {
         meter: &Arc<AppMeter>,
         request: DirectRequest<'_>,
     ) -> Result<(), Problem> {
-        let Some(key) = request.key_hash().filter(|_| !request.is_held_back(meter)) else {
-            let is_connected = self.send_to_connections(meter, request)?;
-            return self.store_and_wait(meter, request, is_connected).await;
-        };
-
-        let is_connected = self.send_to_connections_once(meter, request, key).await?;
-        let result = self.store_and_wait(meter, request, is_connected).await;
-        if result == Err(Problem::PeerNotFound) {
-            // The sender may try again when the peer has connected.
-            let app = request.grant.key.app;
-            let forgotten = self.core.store.forget_direct_message(app, key).await;
-            forgotten.or(Err(Problem::BackendError))?;
-        }
-        result
-    }
-
-    /// Like [`Self::send_to_connections`], but a repeat is not sent. The result for a repeat is that of
-    /// the first message, so that a message never reaches both a connection and an offline mailbox.
-    async fn send_to_connections_once(
-        &self,
-        meter: &AppMeter,
-        request: DirectRequest<'_>,
-        key: Hash,
-    ) -> Result<bool, Problem> {
-        request.grant.check_action(AppPermission::Send)?;
-        meter.check_message_quota()?;
-
-        let app = request.grant.key.app;
-        let now = self.core.environment.now();
-        let id = MessageId::new(now, self.core.environment.id_entropy());
-        let data_fingerprint = Some(fingerprint(request.message.data));
-        let is_reachable = self.directory.is_reachable(app, request.to);
-        let stamp = MessageStamp {
-            id,
-            seq: if is_reachable { SEQ_IF_CONNECTED } else { 0 },
-            ts: now.unix_ms(),
-        };
-        let message = KeyedMessage {
-            stamp,
-            data_fingerprint,
-        };
-
-        let first = self
-            .core
-            .store
-            .remember_direct_message(app, key, message)
-            .await;
-        match first
-            .or(Err(Problem::BackendError))?
-            .outcome_of(id, data_fingerprint)
-        {
-            StoredPublication::New(_) => Ok(is_reachable && self.deliver(meter, request)),
-            StoredPublication::Mismatch(first) if first.seq == SEQ_IF_CONNECTED => {
-                Err(Problem::KeyMismatch)
-            }
-            // The first message may not have been stored. Storing it again finds out, and is safe.
-            repeat => Ok(repeat.stamp().seq == SEQ_IF_CONNECTED),
-        }
-    }
-
-    async fn store_and_wait(
-        &self,
-        meter: &Arc<AppMeter>,
-        request: DirectRequest<'_>,
-        is_connected: bool,
-    ) -> Result<(), Problem> {
-        let Some(agent) = self.agent_to_store_for(meter, request.to, is_connected)? else {
+        let is_connected = self.send_to_connections(meter, request)?;
+        if !self.needs_store(meter, request, is_connected)? {
             return Ok(());
-        };
+        }
 
         let (reply, stored) = Reply::channel();
-        self.store(meter, request, agent, is_connected, reply);
+        self.store(meter, request, is_connected, reply);
         stored.await
     }
 
     /// Checks the sender's permission and quota, and sends the message to the recipient's connections
-    /// on all nodes. Returns whether it has reached any.
+    /// on all nodes, unless it is held back. Returns whether it has reached any.
     pub(super) fn send_to_connections(
         &self,
         meter: &AppMeter,
@@ -342,12 +282,8 @@ impl DirectMessages {
     ) -> Result<bool, Problem> {
         request.grant.check_action(AppPermission::Send)?;
         meter.check_message_quota()?;
-        Ok(self.deliver(meter, request))
-    }
-
-    fn deliver(&self, meter: &AppMeter, request: DirectRequest<'_>) -> bool {
         if request.is_held_back(meter) {
-            return false;
+            return Ok(false);
         }
 
         let encoded = request.encode();
@@ -358,60 +294,108 @@ impl DirectMessages {
         if is_connected {
             meter.count_message();
         }
-        is_connected
+        Ok(is_connected)
     }
 
-    /// Returns the agent for which the message may have to be stored, or `None` if the message is
-    /// fully delivered. Fails if the message has no recipient at all.
-    pub(super) fn agent_to_store_for(
+    /// Returns `false` if the message is fully delivered. Fails if it has no recipient at all.
+    pub(super) fn needs_store(
         &self,
         meter: &AppMeter,
-        to: &str,
+        request: DirectRequest<'_>,
         is_connected: bool,
-    ) -> Result<Option<AgentId>, Problem> {
-        let agent = agent_of(to).filter(|_| meter.is_bound());
-        match (agent, is_connected) {
-            (None, false) => Err(Problem::PeerNotFound),
-            (None, true) => Ok(None),
-            (Some(agent), false) => Ok(Some(agent)),
+    ) -> Result<bool, Problem> {
+        match (recipient_of(meter, request.to), is_connected) {
+            (None, false) if !request.is_held_back(meter) => Err(Problem::PeerNotFound),
+            (_, false) => Ok(true),
+            (None, true) => Ok(false),
             (Some(agent), true) => {
                 let address = self.core.messages.cached_address(agent);
-                let lacks_handler = address.is_some_and(|found| !found.handlers.accepts_peers());
-                Ok((!lacks_handler).then_some(agent))
+                Ok(address.is_none_or(|found| found.handlers.accepts_peers()))
             }
         }
     }
 
-    /// Stores the message if the agent needs that, after the sender's earlier messages, and then
-    /// replies.
+    /// Finishes the delivery after the sender's earlier messages, and then replies.
     pub(super) fn store(
         &self,
         meter: &Arc<AppMeter>,
         request: DirectRequest<'_>,
-        agent: AgentId,
         is_connected: bool,
         reply: Reply<(), Problem>,
     ) {
-        let message = MessageToAgent::new(request, agent, is_connected);
-        let sender = message.sender.quota_key(agent);
-        let Some(mut place) = WaitingPlace::take(&self.waiting, message.app, sender) else {
+        let recipient = recipient_of(meter, request.to);
+        let to_agent = recipient.map(|agent| MessageToAgent::new(request, agent));
+        let sender = match &to_agent {
+            Some(message) => message.sender.quota_key(message.recipient),
+            None => derive_id(&[request.to, request.message.from].map(str::as_bytes)),
+        };
+        let app = request.grant.key.app;
+        let Some(mut place) = WaitingPlace::take(&self.waiting, app, sender) else {
             return reply.send(Err(Problem::RecipientBusy));
         };
 
-        // A message that has reached a connection is already counted.
+        let is_held_back = !is_connected && request.is_held_back(meter);
+        let message = UnfinishedMessage {
+            held_back: is_held_back.then(|| request.to_held_back()),
+            to_agent,
+            is_connected,
+        };
+        // A message is counted when it reaches a connection, or else when it is stored.
         let reservation = (!is_connected).then(|| meter.reserve());
-        let core = self.core.clone();
-        let directory = self.directory.clone();
+        let (core, directory, meter) = (self.core.clone(), self.directory.clone(), meter.clone());
         span::spawn(async move {
             place.wait_for_turn().await;
-            let result = store_message(&core, &directory, message).await;
-            let result = result.map_err(to_problem);
-            if let (Ok(()), Some(reservation)) = (result, reservation) {
+            let result = message.finish(&core, &directory, &meter).await;
+            if let (Ok(false), Some(reservation)) = (result, reservation) {
                 reservation.charge();
             }
-            reply.send(result);
+            reply.send(result.map(drop));
             drop(place);
         });
+    }
+}
+
+/// The part of a delivery that waits for the store.
+struct UnfinishedMessage {
+    held_back: Option<HeldBackMessage>,
+    to_agent: Option<MessageToAgent>,
+    /// Whether the message has reached a connection of the recipient.
+    is_connected: bool,
+}
+
+impl UnfinishedMessage {
+    /// Returns whether the message has reached a connection.
+    async fn finish(
+        mut self,
+        core: &Core,
+        directory: &PeerDirectory,
+        meter: &AppMeter,
+    ) -> Result<bool, Problem> {
+        if let Some(message) = &self.to_agent
+            && message.sender.anonymous
+        {
+            let checked = check_accepts_anonymous_peers(core, message.recipient).await;
+            checked.map_err(to_problem)?;
+        }
+        if let Some(held_back) = &self.held_back {
+            self.is_connected = held_back.send_once(core, directory, meter).await?;
+        }
+
+        let stored = match &self.to_agent {
+            Some(message) => {
+                let stored = store_message(core, message, self.is_connected).await;
+                stored.map_err(to_problem)
+            }
+            None if self.is_connected => Ok(()),
+            None => Err(Problem::PeerNotFound),
+        };
+        if stored == Err(Problem::PeerNotFound)
+            && !self.is_connected
+            && let Some(held_back) = &self.held_back
+        {
+            held_back.forget_key(core).await?;
+        }
+        stored.map(|()| self.is_connected)
     }
 }
 
@@ -437,34 +421,39 @@ fn to_problem(refusal: Refusal) -> Problem {
     }
 }
 
+async fn check_accepts_anonymous_peers(core: &Core, agent: AgentId) -> Result<(), Refusal> {
+    static LOGGED: Once = Once::new();
+
+    if core
+        .messages
+        .address(agent)
+        .await?
+        .accepts_anonymous_peers()
+    {
+        return Ok(());
+    }
+    LOGGED.call_once(|| {
+        tracing::warn!(
+            %agent,
+            "rejected a direct message from a publishable key. To allow such messages, set the agent's \
+             `takes_work_from` to \"everybody\", or give its `direct` handler the option `peers`"
+        );
+    });
+    Err(ErrorCode::NotFound.into())
+}
+
 async fn store_message(
     core: &Core,
-    directory: &PeerDirectory,
-    mut message: MessageToAgent,
+    message: &MessageToAgent,
+    is_connected: bool,
 ) -> Result<(), Refusal> {
     let address = core.messages.address(message.recipient).await?;
-    if let Some(encoded) = message.held_back.take() {
-        if !address.accepts_anonymous_peers() {
-            static LOGGED: Once = Once::new();
-            LOGGED.call_once(|| {
-                tracing::warn!(
-                    agent = %message.recipient,
-                    "rejected a direct message from a publishable key. To allow such messages, set the agent's \
-                     `takes_work_from` to \"everybody\", or give its `direct` handler the option `peers`"
-                );
-            });
-            return Err(ErrorCode::NotFound.into());
-        }
-        let peer = peer_of(message.recipient);
-        message.is_connected = directory.send_direct_message(message.app, &peer, &encoded);
-    }
-
     let accepts_peers = address.handlers.accepts_peers();
-    if message.is_connected && !accepts_peers {
+    if is_connected && !accepts_peers {
         return Ok(());
     }
     if let Some(principal) = &message.sending_agent {
-        return send_to_mailbox(core, principal, &message).await;
+        return send_to_mailbox(core, principal, message).await;
     }
 
     // An agent of another app must look like an agent that does not exist.
@@ -476,12 +465,12 @@ async fn store_message(
         return Err(ErrorCode::NotFound.into());
     }
 
-    let task = build_task(core, &message, &address);
+    let task = build_task(core, message, &address);
     let submitter = &core.tasks.submitter;
-    if let Err(refusal) = admit_task(core, &message, &task).await {
+    if let Err(refusal) = admit_task(core, message, &task).await {
         // A repeated message needs no room, and its sender must learn that it has arrived.
         let earlier = submitter.admission.earlier_task_or(message.key, refusal);
-        return earlier.await.map(drop);
+        return check_repeat(message, &earlier.await?);
     }
 
     // Like any task with a trigger, this task is not announced, and gets no access to the files that
@@ -492,8 +481,18 @@ async fn store_message(
     match earlier.await {
         // The message has arrived before, and its task has been deleted since.
         Err(refusal) if refusal.code == ErrorCode::AnswerNotKept => Ok(()),
-        result => result.map(drop),
+        Err(refusal) => Err(refusal),
+        Ok(Some(earlier)) => check_repeat(message, &earlier),
+        Ok(None) => Ok(()),
     }
+}
+
+/// Fails unless the message has the same data as the earlier one with its key.
+fn check_repeat(message: &MessageToAgent, earlier: &Task) -> Result<(), Refusal> {
+    if earlier.input_omitted || fingerprint(&earlier.input) == fingerprint(&message.payload) {
+        return Ok(());
+    }
+    Err(ErrorCode::IdempotencyMismatch.into())
 }
 
 async fn send_to_mailbox(

@@ -19,7 +19,7 @@
 //!   `patterns` (wildcards), `groups` and `group_workers` (subscribers that divide messages)
 //! * Services: `fanout`, `history_writer`, `publishing`, `interventions` (questions to people),
 //!   `apps`, `checkpoints` and `resuming` (continuing subscriptions after a reconnect),
-//!   `direct_messages`, `gaps` (reporting losses between nodes)
+//!   `held_back` and `direct_messages`, `gaps` (reporting losses between nodes)
 //! * One connection's requests: `bridge` (agents and tasks), `subscriptions`, `subscribing`,
 //!   `question_requests`
 //! * `peer`: the connection, which combines these parts
@@ -35,6 +35,7 @@ mod fanout;
 mod gaps;
 mod group_workers;
 mod groups;
+mod held_back;
 mod history_reader;
 mod history_writer;
 mod interventions;

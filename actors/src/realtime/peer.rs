@@ -18,6 +18,7 @@ use muster_protocol::base::json::Json;
 use muster_protocol::limits::rate_limiter::Rate;
 use muster_protocol::realtime::FRAME_BYTES_MAX;
 use muster_protocol::realtime::app::AppPermission;
+use muster_protocol::realtime::bridge::agent_of;
 use muster_protocol::realtime::frame;
 use muster_protocol::realtime::grant::Grant;
 use muster_protocol::realtime::namespace::SubscribeOptions;
@@ -429,10 +430,10 @@ impl PeerConnection {
 
         let direct_messages = &self.realtime.direct_messages;
         let is_connected = direct_messages.send_to_connections(&self.meter, request)?;
-        let Some(agent) = direct_messages.agent_to_store_for(&self.meter, to, is_connected)? else {
+        if !direct_messages.needs_store(&self.meter, request, is_connected)? {
             self.socket.acknowledge(request_id);
             return Ok(());
-        };
+        }
 
         // An agent that has joined its own mailbox's topic writes through that topic, where it also
         // learns what has become of the message. That path would not recognize a repeated key.
@@ -441,6 +442,7 @@ impl PeerConnection {
             && has_mailbox
             && !is_connected
             && idempotency_key.is_none()
+            && let Some(agent) = agent_of(to)
         {
             return bridge.send_to_agent(agent, data, request_id);
         }
@@ -454,7 +456,7 @@ impl PeerConnection {
                 Err(problem) => peer.socket.refuse(problem, request_id.as_deref()),
             }
         });
-        direct_messages.store(&self.meter, request, agent, is_connected, reply);
+        direct_messages.store(&self.meter, request, is_connected, reply);
         Ok(())
     }
 
