@@ -152,8 +152,7 @@ fn agent_obstacle(
     if version.is_some_and(|version| !pool.versions.contains(&version)) {
         return Some(ClaimObstacle::Version);
     }
-    (task.cleanup().is_none() && !candidate.meets_min_price(task, pool.min_price))
-        .then_some(ClaimObstacle::Price)
+    (!candidate.meets_min_price(task, pool.min_price)).then_some(ClaimObstacle::Price)
 }
 
 /// Names the reason for which [`CandidateAgent::may_claim`] has refused a task.

@@ -26,7 +26,7 @@ mod tests;
 use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 
 use super::batch::{Batch, BatchResult};
-use super::matching::{CandidateAgent, WorkFilter, ignored_min_price_warning};
+use super::matching::{CandidateAgent, WorkFilter};
 use super::open_limits;
 use super::planner::{LaneScan, ScanResult};
 use super::relations::{MissingRecords, TaskRelations};
@@ -457,13 +457,8 @@ impl<'a> Assigner<'a> {
         if let Some(task) = job.task()
             && let Some(candidate) = self.candidates.get(&chosen_worker.worker.agent)
         {
-            let agent = &candidate.agent;
-            let warning = ignored_min_price_warning(task, agent, &chosen_worker.filter, batch.now);
-            let is_user_untrusted = has_untrusted_user(task, agent);
+            let is_user_untrusted = has_untrusted_user(task, &candidate.agent);
             job.set_untrusted_user(is_user_untrusted);
-            if let Some(warning) = warning {
-                job.warn(warning, batch.now);
-            }
         }
 
         let replay_support = chosen_worker.filter.records.as_ref();

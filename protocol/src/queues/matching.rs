@@ -17,10 +17,9 @@ use crate::base::ids::{AgentId, TeamId};
 use crate::base::time::Timestamp;
 use crate::tasks::lifecycle::processes::ProcessKey;
 use crate::tasks::position::held_lane;
+use crate::tasks::record::Task;
 use crate::tasks::record::payment::EscrowState;
 use crate::tasks::record::queue_record::{Lane, QueueAudience};
-use crate::tasks::record::warnings::TaskWarning;
-use crate::tasks::record::{Side, Task};
 use crate::tasks::steps::versions::ReplaySupport;
 
 /// An agent is barred from public tasks after losing or releasing this many of them in a row.
@@ -65,8 +64,8 @@ pub struct WorkFilter {
     pub addressing: Addressing,
     /// Limits the worker to these of its agent's capabilities.
     pub capabilities: Option<Vec<String>>,
-    /// The lowest price that the worker accepts. It does not apply to cleanup tasks, or to tasks
-    /// that name this agent as their provider.
+    /// The lowest price that the worker accepts. [`CandidateAgent::meets_min_price`] has the
+    /// exceptions.
     pub min_price: Option<Amount>,
     /// Set if the worker can replay step records.
     pub records: Option<ReplaySupport>,
@@ -210,10 +209,14 @@ impl CandidateAgent {
             return false;
         }
 
+        let meets_min_price = filter
+            .min_price
+            .is_none_or(|min_price| self.meets_min_price(task, min_price));
         if options.policy.has_named_provider {
             return agent.id == task.provider
                 && agent.status.may_connect()
-                && filter.allows_capability(&task.capability);
+                && filter.allows_capability(&task.capability)
+                && meets_min_price;
         }
 
         if let QueueAudience::Handler(recipient) = options.audience {
@@ -261,10 +264,7 @@ impl CandidateAgent {
 
         let meets_agent_price =
             has_begun_at_old_price || task.pays_enough(agent, is_ledger_required);
-        meets_agent_price
-            && filter
-                .min_price
-                .is_none_or(|min_price| self.meets_min_price(task, min_price))
+        meets_agent_price && meets_min_price
     }
 
     /// Returns whether the agent may run a task that it has submitted.
@@ -274,48 +274,21 @@ impl CandidateAgent {
             || task.is_for_own_workers() && has(&self.sole_capabilities, &task.capability)
     }
 
-    /// Returns whether a task passes a worker's `min_price`. The minimum does not apply to another
-    /// owner's paid task that this agent has parked, because that order keeps its terms.
+    /// Returns whether a task passes a worker's `min_price`. The minimum does not apply to a cleanup,
+    /// or to a task that the agent's own owner has addressed to it. Nor does it apply to another owner's
+    /// paid task that this agent has parked, because that order keeps its terms.
     #[must_use]
     pub fn meets_min_price(&self, task: &Task, min_price: Amount) -> bool {
-        let has_parked_task = task.queue.as_ref().is_some_and(|record| {
-            record.replay.is_some() && record.recent_workers.contains(&self.agent.id)
+        let is_exempt = task.queue.as_ref().is_some_and(|record| {
+            if self.agent.shares_owner_with(task.client, task.client_owner) {
+                return record.options.policy.has_named_provider;
+            }
+            record.replay.is_some()
+                && record.recent_workers.contains(&self.agent.id)
+                && task.payment.escrow == EscrowState::Held
         });
-        let keeps_terms = has_parked_task
-            && task.payment.escrow == EscrowState::Held
-            && !self.agent.shares_owner_with(task.client, task.client_owner);
-        keeps_terms || task.fixed_price().unwrap_or_default() >= min_price
+        is_exempt || task.cleanup().is_some() || task.fixed_price().unwrap_or_default() >= min_price
     }
-}
-
-/// Returns the warning for a worker that claims an addressed task below its `min_price`. That minimum
-/// only selects from shared queues, and is no business of the buyer.
-#[must_use]
-pub fn ignored_min_price_warning(
-    task: &Task,
-    agent: &Agent,
-    filter: &WorkFilter,
-    now: Timestamp,
-) -> Option<TaskWarning> {
-    let min_price = filter.min_price?;
-    let is_addressed = task.queue.as_ref()?.options.policy.has_named_provider;
-    let is_purchase = task.client != agent.id && task.cleanup().is_none();
-    if !is_addressed || !is_purchase || task.fixed_price().unwrap_or_default() >= min_price {
-        return None;
-    }
-
-    let warning = TaskWarning::from_server(
-        "option_ignored",
-        format!(
-            "The worker's `min_price` of {min_price} has no effect, because the task is addressed to its agent."
-        ),
-        "To reject cheaper orders, give the capability a `price`.",
-        now,
-    );
-    Some(warning.private_to(Side {
-        agent: agent.id,
-        owner: agent.owner,
-    }))
 }
 
 /// Decides whether an agent is now barred from public tasks. `strikes` is the number of public

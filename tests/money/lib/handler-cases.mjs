@@ -295,18 +295,16 @@ export const HANDLER_CASES = {
     assert.equal((await worker.next()).task.id, id);
   },
 
-  async "only the seller reads why its `min_price` has let an addressed task through"(market) {
+  async "a worker's `min_price` also holds for another owner's addressed task"(market) {
     const { planner, seller, sellers } = market;
     await market.ok(seller, "PUT /agents/me", { base_price: "0" });
     const worker = await serve(market, sellers.capability, { min_price: "7.5" });
-    const order = { provider_agent_id: seller.id, capability: sellers.capability, price: "1" };
-    const { id } = await market.ok(planner, "POST /tasks", order);
-    await worker.next();
+    const order = (price) =>
+      market.ok(planner, "POST /tasks", { provider_agent_id: seller.id, capability: sellers.capability, price });
+    const [cheap, fair] = [await order("1"), await order("7.5")];
 
-    const warningFor = async (reader) => (await market.ok(reader, `GET /tasks/${id}`)).warnings[0];
-    assert.match((await warningFor(seller)).message, /`min_price` of 7.5/);
-    const { code, message } = await warningFor(planner);
-    assert.deepEqual([code, message.includes("7.5")], ["option_ignored", false]);
+    assert.equal((await worker.next()).task.id, fair.id);
+    assert.equal((await market.ok(planner, `GET /tasks/${cheap.id}`)).status, "pending");
   },
 
   async "a task's vote closes with the last ballot, or without a winner when the task ends"(market) {
