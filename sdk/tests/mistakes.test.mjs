@@ -139,6 +139,14 @@ test("undeclared output fields are removed, and fields that the schema renames s
   });
   const renaming = z.object({ user_name: z.string().optional() }).transform(({ user_name }) => ({ name: user_name }));
   assert.deepEqual(await sentWith(renaming), { users: [{ user_name: "ann" }] });
+  const asText = z.object({ id: z.int() }).transform(({ id }) => `user ${id}`);
+  assert.deepEqual(await sentWith(asText), { users: [{ id: 1 }] });
+
+  const renamedList = z
+    .object({ users: z.array(z.object({ id: z.int() })) })
+    .transform(({ users }) => ({ all: users }));
+  assert.deepEqual((await endOf({ output: renamedList }, {}, () => returned)).output, { users: [{ id: 1 }] });
+  assert.deepEqual(await sentWith(z.unknown().transform((user) => [user])), returned);
 });
 
 test("only the handler's own Fatal and Retry are marked as written for the client", async () => {

@@ -9,10 +9,7 @@ import { type Fields, isFields } from "../../client/values.js";
 /** Returns the output to send. */
 export async function typedOutput(type: TaskType, json: unknown): Promise<unknown> {
   const parsed = await checkOutput(type, json);
-
-  const droppedPaths = new Set<string>();
-  const reduced = withoutDroppedFields(json, parsed, "", (path) => Boolean(droppedPaths.add(path)));
-  if (droppedPaths.size === 0) return json;
+  if (isDeepStrictEqual(parsed, json)) return json;
 
   // A transform may have renamed a field. The schema ignores a field only if it has the same result without it.
   async function hasSameResult(candidate: unknown): Promise<boolean> {
@@ -22,14 +19,40 @@ export async function typedOutput(type: TaskType, json: unknown): Promise<unknow
       return false;
     }
   }
-  if (await hasSameResult(reduced)) return reduced;
 
-  let output = json;
+  // A transform may also have changed the shape, so that the parsed value does not show what was dropped.
+  const read = await withoutUnreadFields(type, json).catch(() => json);
+  let output = (await hasSameResult(read)) ? read : json;
+
+  const droppedPaths = new Set<string>();
+  const reduced = withoutDroppedFields(output, parsed, "", (path) => Boolean(droppedPaths.add(path)));
+  if (droppedPaths.size === 0 || (await hasSameResult(reduced))) return reduced;
+
   for (const droppedPath of droppedPaths) {
     const candidate = withoutDroppedFields(output, parsed, "", (path) => path === droppedPath);
     if (await hasSameResult(candidate)) output = candidate;
   }
   return output;
+}
+
+/** Returns a copy of `json` without the fields that the schema does not read. An object that it never opens stays whole. */
+async function withoutUnreadFields(type: TaskType, json: unknown): Promise<unknown> {
+  const readNames = new Map<object, Set<string | symbol>>();
+  function watched(value: unknown): unknown {
+    if (typeof value !== "object" || value === null) return value;
+    return new Proxy(value, {
+      get(target, name) {
+        if (isFields(target) && Object.hasOwn(target, name)) readNames.getOrInsert(target, new Set()).add(name);
+        return watched(Reflect.get(target, name));
+      },
+    });
+  }
+  await checkOutput(type, watched(json));
+
+  function ifRead(this: object, name: string, value: unknown): unknown {
+    return readNames.get(this)?.has(name) === false ? undefined : value;
+  }
+  return JSON.parse(JSON.stringify(json, ifRead));
 }
 
 /**
