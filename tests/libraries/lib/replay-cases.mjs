@@ -381,6 +381,16 @@ export const HOLD_CASES = {
     assert.equal(records.filter(({ kind }) => kind === "question").length, 1);
   },
 
+  async "a parallel step with another id holds its task before it runs again"(projects) {
+    const project = await projects.fresh();
+    const charge = (id) => [["stepWith", { name: "charge", id }, [["note", "charge"]]]];
+    const charges = (prefix) => [["all", charge(`${prefix}1`), charge(`${prefix}2`)]];
+    const [task] = await parkedBeforeDeploy(project, [[["byRelease", charges(""), charges("order-")]]]);
+    await project.worker(NEW_RELEASE);
+    await holdOf(task);
+    assert.deepEqual(project.notes(task), ["charge", "charge"]);
+  },
+
   async "a renamed step holds its task although a parallel step needed two tries"(projects) {
     const project = await projects.fresh();
     const flight = ["stepWith", { name: "flight", retries: 1, backoffMs: 300 }, [["once", "a", [["throw", "no"]]]]];
@@ -418,21 +428,40 @@ export const HOLD_CASES = {
     assert.deepEqual(project.notes(query), ["look up", "after"]);
   },
 
-  async "a retry that gets its approval again is held at a renamed step after that approval"(projects) {
+  async "a retry that asks its approvals again is held at a renamed step after them, whatever the answer"(projects) {
     const project = await projects.fresh();
     const old = await project.worker(ONE_SLOT);
-    const task = await project.submit([["approve", "Charge?", "consent"], RENAMED, WAIT]);
-    await answer(task, true);
-    await until("it has charged", () => project.notes(task).length > 0);
-    await project.parked(task);
+    const script = [
+      ["approve", "Order?", "order"],
+      noting("reserve"),
+      ["approve", "Charge?", "consent"],
+      RENAMED,
+      WAIT,
+    ];
+    const tasks = new Map([
+      [true, await project.submit(script)],
+      [false, await project.submit(script)],
+    ]);
+    async function answerBoth(task, value) {
+      await answer(task, value);
+      await until("it asks again", async () => (await questionOf(task)).prompt === "Charge?");
+      await answer(task, value);
+    }
+    for (const task of tasks.values()) {
+      await answerBoth(task, true);
+      await until("it has charged", () => project.notes(task).includes("charge"));
+      await project.parked(task);
+    }
     await old.kill("SIGTERM");
-    await task.cancel();
 
     await project.worker(NEW_RELEASE);
-    const retry = await task.retry();
-    await answer(retry, true);
-    assert.equal((await holdOf(retry)).step, "charge");
-    assert.deepEqual(project.notes(task, retry), ["charge"]);
+    for (const [value, task] of tasks) {
+      await task.cancel();
+      const retry = await task.retry();
+      await answerBoth(retry, value);
+      assert.equal((await holdOf(retry)).step, "charge");
+      assert.deepEqual(project.notes(task, retry), ["reserve", "charge"]);
+    }
   },
 
   async "code that does not match leaves nothing behind that the rollback must follow"(projects) {

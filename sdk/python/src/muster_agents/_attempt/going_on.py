@@ -14,7 +14,6 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from .._replay.failures import Blame
-from .._replay.record_matching import PARTIAL_PREFIX
 from .._replay.recorded_path import NEXT_RETURN, NEXT_WRITE, RecordedPath, belongs_to_one_try
 from .._replay.records import Record, state_of
 from .._replay.scope import Scope, Wait
@@ -131,21 +130,12 @@ async def check_new_operation(attempt: "Attempt", scope: Scope, key: str, kind: 
     path = attempt.replay.recorded_path_of(parent)
     operation = scope.operation
 
-    def may_be_other_item() -> bool:
-        """Returns whether this is a step that may belong to parallel branches that take turns in another order."""
-        if kind != "step" or not path.has_run_in_parallel(kind, name):
-            return False
-        # With the arguments of a recorded step, this is the same work under another id.
-        is_partial = (operation.digest or PARTIAL_PREFIX).startswith(PARTIAL_PREFIX)
-        is_same_work = not is_partial and path.has_unmatched_step(name, operation.digest)
-        return operation.matching != "step" and not is_same_work
-
     def mismatch() -> Exception | None:
         if operation.target is not None and path.has_unmatched_child_like(key):
             return stops.child_input_changed(operation.target)
         if copy := path.owing_copy(kind, name):
             return copy.divergence()
-        may_come_first = belongs_to_one_try(key, parent.key) or may_be_other_item()
+        may_come_first = belongs_to_one_try(key, parent.key) or (kind == "approval" and path.has_denial)
         if not may_come_first and (skipped := path.skipped_effects()):
             return stops.step_not_replayed(_names(skipped))
         # A charge or a message that stays unmatched stops the task later anyway, so stop before the duplicate.

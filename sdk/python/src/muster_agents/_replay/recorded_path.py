@@ -123,31 +123,24 @@ class RecordedPath:
             and not record["key"].startswith(STARTED_PREFIX)
             and not belongs_to_one_try(record["key"], scope_key)
         ]
-        # The kinds and names of the operations that ran at the same time as another one.
-        self._parallel_names = {
-            (record["kind"], record["name"])
-            for earlier, later in pairwise(records)
-            if later.get("began", 0) < earlier.get("order", math.inf)
-            for record in (earlier, later)
-        }
-        self.has_overlapped = bool(self._parallel_names)
+        self.has_overlapped = any(
+            later.get("began", 0) < earlier.get("order", math.inf) for earlier, later in pairwise(records)
+        )
         self._name_start = len(scope_key) + 1
         # The records that the try must still reach, by key.
         self._expected: dict[str, Record] = {}
-        # A retry drops an approval in order to ask again, and the answer decides whether the later records are
-        # reached. These are such records by key, each with the number of approvals that must be granted first.
+        # A retry drops an approval in order to ask again, and cannot reach the later records before the answer.
+        # These are such records by key, each with the number of approvals that come first.
         self._conditional: dict[str, tuple[int, Record]] = {}
-        self._granted_count = 0
+        self._answer_count = 0
+        # A no may skip the remaining approvals, so all their records are expected, and only an approval may be new.
+        self.has_denial = False
         for record in _expected_records(records, stored):
             if gaps := stored.gaps_before(record):
                 self._conditional[record["key"]] = (gaps, record)
             else:
                 self._expected[record["key"]] = record
         self._initially_expected = set(self._expected)
-        self._steps_by_work: defaultdict[tuple[str, str | None], list[str]] = defaultdict(list)
-        for key, record in self._expected.items():
-            if record["kind"] == "step":
-                self._steps_by_work[record["name"], record.get("digest")].append(key)
         # The copies that the try has raised, by the key of their record.
         self._copies: dict[str, RaisedCopy] = {}
         self._copies_by_next: defaultdict[str | None, list[RaisedCopy]] = defaultdict(list)
@@ -182,11 +175,10 @@ class RecordedPath:
                 self._expected.pop(in_order.popleft()["key"], None)
 
     def note_approval(self, is_granted: bool) -> None:
-        if not is_granted:
-            self._conditional.clear()
-        self._granted_count += 1
+        self.has_denial |= not is_granted and bool(self._conditional)
+        self._answer_count += 1
         for key, (gaps, record) in list(self._conditional.items()):
-            if gaps <= self._granted_count:
+            if self.has_denial or gaps <= self._answer_count:
                 del self._conditional[key]
                 self._expected[key] = record
 
@@ -240,13 +232,6 @@ class RecordedPath:
             for record in self._expected.values()
             if record["kind"] in ("step", "call") and record["status"] != "caught"
         ]
-
-    def has_unmatched_step(self, name: str, digest: str | None) -> bool:
-        """Returns whether an unreached step has this name and these arguments."""
-        return any(key in self._expected for key in self._steps_by_work.get((name, digest), ()))
-
-    def has_run_in_parallel(self, kind: str, name: str) -> bool:
-        return (kind, name) in self._parallel_names
 
     def _owes(self, copy: RaisedCopy, kind: str = "", name: str = "") -> bool:
         if copy.owed_next:

@@ -30,16 +30,16 @@ pub async fn before_operation(attempt: &Attempt, key: &str) -> Result {
     attempt.until_stored(key, failure_commit).await?;
     attempt.go_on(key, going_on).await?;
 
-    let new_name = {
+    let is_new = {
         let state = attempt.state.lock();
         let scope = state.replay.scope(key);
         let identity = &scope.identity;
         // A race is checked instead of its branches, and a map checks its first child itself.
         let is_checked = identity.kind != RecordKind::Branch && !identity.is_pull();
-        (is_checked && !scope.is_restored).then(|| identity.label.clone())
+        is_checked && !scope.is_restored
     };
-    if let Some(name) = new_name {
-        check_new_record(attempt, key, key, &name).await?;
+    if is_new {
+        check_new_record(attempt, key, key).await?;
     }
 
     let checked = check_output(&mut attempt.state.lock().replay, key);
@@ -74,14 +74,9 @@ fn check_output(replay: &mut Replay, key: &str) -> Result<bool> {
 }
 
 /// Stops the task if a new record would show that the replay has left the recorded path. The
-/// operation `key` is about to create that record, with the key `record_key` and this name.
-pub async fn check_new_record(
-    attempt: &Attempt,
-    key: &str,
-    record_key: &str,
-    name: &str,
-) -> Result {
-    let check = |replay: &Replay| replay.check_new_record(key, record_key, name);
+/// operation `key` is about to create that record, with the key `record_key`.
+pub async fn check_new_record(attempt: &Attempt, key: &str, record_key: &str) -> Result {
+    let check = |replay: &Replay| replay.check_new_record(key, record_key);
     let parent = attempt.state.lock().replay.scope(key).parent().to_owned();
     while check(&attempt.state.lock().replay).is_err() {
         let (progress, is_parallel) = {

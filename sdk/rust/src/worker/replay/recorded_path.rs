@@ -46,17 +46,20 @@ pub struct RecordedPath {
     has_records: bool,
     /// The offset in a record's key at which the operation's own name starts.
     name_start: usize,
-    /// The kinds and names of the operations that ran at the same time as another one.
-    parallel_names: HashSet<(RecordKind, String)>,
+    /// Whether any operation ran at the same time as another one.
+    has_overlapped: bool,
     /// The records that a replay of unchanged code is certain to reach.
     expected: HashSet<u32>,
     /// The names of the expected steps and calls that the try has yet to reach, and that have or may
     /// have had an effect.
     unreached_effects: BTreeMap<u32, String>,
-    /// A retry drops an approval in order to ask again, and the answer decides whether the later
-    /// steps and calls are reached. Each has the number of approvals that must be granted first.
+    /// A retry drops an approval in order to ask again, and cannot reach the later steps and calls
+    /// before the answer. Each has the number of approvals that come first.
     conditional_effects: BTreeMap<u32, (usize, String)>,
-    granted_count: usize,
+    answer_count: usize,
+    /// A no may skip the remaining approvals, so all their records are expected, and only an
+    /// approval may be new.
+    has_denial: bool,
     /// The key of this map is the part of a child's record key before the digest of its input.
     children: HashMap<String, ChildrenOfTarget>,
     /// How many operations with each label have begun.
@@ -99,11 +102,8 @@ impl RecordedPath {
                 records.oldest_format.is_some(),
             );
 
-            if let Some(earlier) = previous.replace(record)
-                && earlier.order.is_none_or(|order| record.began < order)
-            {
-                let names = [earlier, record].map(|record| (record.kind, record.name.clone()));
-                path.parallel_names.extend(names);
+            if let Some(earlier) = previous.replace(record) {
+                path.has_overlapped |= earlier.order.is_none_or(|order| record.began < order);
             }
 
             let order = record.order.unwrap_or(u32::MAX);
@@ -175,13 +175,11 @@ impl RecordedPath {
     }
 
     pub fn note_approval(&mut self, is_granted: bool) {
-        if !is_granted {
-            self.conditional_effects.clear();
-        }
-        self.granted_count += 1;
-        let due = self
-            .conditional_effects
-            .extract_if(.., |_, (gaps, _)| *gaps <= self.granted_count);
+        self.has_denial |= !is_granted && !self.conditional_effects.is_empty();
+        self.answer_count += 1;
+        let due = self.conditional_effects.extract_if(.., |_, (gaps, _)| {
+            self.has_denial || *gaps <= self.answer_count
+        });
         self.unreached_effects
             .extend(due.map(|(number, (_, name))| (number, name)));
     }
@@ -249,11 +247,11 @@ impl RecordedPath {
     }
 
     pub fn has_overlapped(&self) -> bool {
-        !self.parallel_names.is_empty()
+        self.has_overlapped
     }
 
-    pub fn has_run_in_parallel(&self, kind: RecordKind, name: &str) -> bool {
-        self.parallel_names.contains(&(kind, name.to_owned()))
+    pub fn has_denial(&self) -> bool {
+        self.has_denial
     }
 
     pub fn has_skipped(&self, record: &Record) -> bool {

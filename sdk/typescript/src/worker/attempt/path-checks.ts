@@ -69,7 +69,7 @@ export function checkNewOperation(attempt: Attempt, scope: Scope, key = scope.ke
   parent.hasNewOperation = true;
 
   const hasChangedInput = (): boolean => childTarget !== undefined && path.hasUnmatchedChild(targetPrefixOf(key) ?? "");
-  const skipsEffects = (): boolean => path.hasSkippedEffects && !path.mayBeOtherItem(operation, key);
+  const skipsEffects = (): boolean => path.hasSkippedEffects && !path.mayComeFirst(operation, key);
   // A charge or a message that stays unmatched stops the task later anyway, so stop before the duplicate.
   const unmatchedEffects = () => matchGroup?.matcher.unmatchedEffects() ?? [];
   const hasMismatch = (): unknown =>

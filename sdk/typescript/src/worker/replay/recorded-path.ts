@@ -10,9 +10,8 @@
 
 import { isFields } from "../../client/values.js";
 import { causesOf, ReplayDiverged } from "../errors.js";
-import { PARTIAL } from "./record-matching.js";
 import { FORMAT, isFinished, isOpen, isWork, type Records, STARTED_CHILD_PREFIX, type StepRecord } from "./records.js";
-import { nameOnPath, type Operation } from "./scope.js";
+import type { Operation } from "./scope.js";
 
 /** Matches the key of a cleanup, or of a child without an id. The first group is the key up to the input's digest. */
 const CHILD_KEY = /^(.*[:@])[0-9a-f]{24}(?::\$start)?#\d+(?:\/call:\d+#1)?$/s;
@@ -66,21 +65,21 @@ function divergence({ name, number, error }: StepRecord): ReplayDiverged {
 }
 
 export class RecordedPath {
-  /** The names of the siblings that ran at the same time as another one. */
-  readonly #parallelNames = new Set<string>();
+  /** Whether any sibling ran at the same time as another one. */
+  readonly hasOverlap: boolean;
   readonly #expectedKeys = new Set<string>();
   /** The expected siblings that this try has not reached, by key. */
   readonly #unreached = new Map<string, StepRecord>();
   /** Those of them that have or may have had an effect. */
   readonly #unreachedEffects = new Map<string, StepRecord>();
   /**
-   * A retry drops an approval in order to ask again, and the answer decides whether the later records are reached. These are
-   * such records by key, each with the number of approvals that must be granted first.
+   * A retry drops an approval in order to ask again, and cannot reach the later records before the answer. These are
+   * such records by key, each with the number of approvals that come first.
    */
   readonly #conditional = new Map<string, { gaps: number; record: StepRecord }>();
-  #grantedCount = 0;
-  /** The keys of the expected steps, by their name and digest. */
-  readonly #stepsByWork = new Map<string, string[]>();
+  #answerCount = 0;
+  /** A no may skip the remaining approvals, so all their records are expected, and only an approval may be new. */
+  #hasDenial = false;
   /** The keys of the unreached children, by their target prefix. */
   readonly #unreachedChildren = new Map<string, Set<string>>();
   /** In a task with old records, the children that are still expected, by their target prefix, newest first. */
@@ -98,12 +97,10 @@ export class RecordedPath {
       .filter(
         ({ key, kind, left_behind }) => !left_behind && kind !== "message" && !key.startsWith(STARTED_CHILD_PREFIX),
       );
-    for (const [index, later] of siblings.entries()) {
+    this.hasOverlap = siblings.some((later, index) => {
       const earlier = siblings[index - 1];
-      const overlaps = earlier && (later.began ?? 0) < (earlier.order ?? Infinity);
-      if (overlaps) this.#parallelNames.add(pathNameOf(earlier));
-      if (overlaps || later.state?.is_parallel) this.#parallelNames.add(pathNameOf(later));
-    }
+      return later.state?.is_parallel || (earlier && (later.began ?? 0) < (earlier.order ?? Infinity));
+    });
 
     // An operation that runs again may end differently. Whatever began between its failure and its new outcome belongs
     // to an earlier try. These are the `began` of the first such operation, and the `order` of the last new outcome.
@@ -136,10 +133,6 @@ export class RecordedPath {
     for (const children of this.#childrenInOrder.values()) children.reverse();
   }
 
-  get hasOverlap(): boolean {
-    return this.#parallelNames.size > 0;
-  }
-
   get hasSkippedEffects(): boolean {
     return this.#unreachedEffects.size > 0;
   }
@@ -160,10 +153,10 @@ export class RecordedPath {
   }
 
   noteApproval(isGranted: boolean): void {
-    if (!isGranted) this.#conditional.clear();
-    this.#grantedCount += 1;
+    this.#hasDenial ||= !isGranted && this.#conditional.size > 0;
+    this.#answerCount += 1;
     for (const [key, { gaps, record }] of this.#conditional) {
-      if (gaps > this.#grantedCount) continue;
+      if (!this.#hasDenial && gaps > this.#answerCount) continue;
       this.#conditional.delete(key);
       this.#expect(record);
     }
@@ -208,17 +201,9 @@ export class RecordedPath {
     return Boolean(this.#unreachedChildren.get(targetPrefix)?.size);
   }
 
-  /** Whether a new operation belongs to this try alone, or perhaps to branches that take turns in another order. */
-  mayBeOtherItem(operation: Operation, key: string): boolean {
-    if (NESTED_CLEANUP_KEY.test(key)) return true;
-
-    const { kind, recognition, digest = PARTIAL } = operation;
-    const name = nameOnPath(operation);
-    if (kind !== "step" || recognition === "step" || !this.#parallelNames.has(name)) return false;
-    if (digest.startsWith(PARTIAL)) return true;
-
-    // With the arguments of a recorded step, this is the same work under another id.
-    return !this.#stepsByWork.get(`${name} ${digest}`)?.some((key) => this.#unreached.has(key));
+  /** Whether a new operation may begin although expected records are unreached. */
+  mayComeFirst({ kind }: Operation, key: string): boolean {
+    return NESTED_CLEANUP_KEY.test(key) || (kind === "approval" && this.#hasDenial);
   }
 
   /**
@@ -240,11 +225,10 @@ export class RecordedPath {
   }
 
   #expect(record: StepRecord): void {
-    const { key, kind, status, digest } = record;
+    const { key, status } = record;
     this.#expectedKeys.add(key);
     this.#unreached.set(key, record);
     if (isWork(record) && status !== "caught") this.#unreachedEffects.set(key, record);
-    if (kind === "step") this.#stepsByWork.getOrInsert(`${pathNameOf(record)} ${digest}`, []).push(key);
   }
 
   #stopExpecting(key: string): void {

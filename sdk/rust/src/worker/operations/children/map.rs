@@ -360,8 +360,7 @@ impl RunningMap {
             record.status = RecordStatus::Withdrawn;
             record.order = None;
         } else if self.is_new {
-            let name = format!("{}[0]", self.label);
-            check_new_record(&self.attempt, &pull.key, &self.key_of(0), &name).await?;
+            check_new_record(&self.attempt, &pull.key, &self.key_of(0)).await?;
         }
         self.is_new = false;
 

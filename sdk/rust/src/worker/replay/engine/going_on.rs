@@ -16,7 +16,7 @@ use crate::worker::replay::recorded_path::{
     NEXT_RETURN, NEXT_WRITE, RecordedPath, belongs_to_one_try,
 };
 use crate::worker::replay::records::{ROOT, Record, RecordKind, RecordStatus, STARTED_KEY_PREFIX};
-use crate::worker::replay::scope::{MatchBy, OperationIdentity, Wait};
+use crate::worker::replay::scope::{OperationIdentity, Wait};
 use crate::worker::replay::stops;
 
 /// What must happen before a scope goes on.
@@ -282,8 +282,8 @@ impl Replay {
     }
 
     /// Fails if a new record would show that the replay has left the recorded path. The operation
-    /// `key` is about to create that record, with the key `record_key` and this name.
-    pub fn check_new_record(&self, key: &str, record_key: &str, name: &str) -> Result {
+    /// `key` is about to create that record, with the key `record_key`.
+    pub fn check_new_record(&self, key: &str, record_key: &str) -> Result {
         let scope = self.scope(key);
         let identity = &scope.identity;
         let Some(path) = &self.scope(scope.parent()).recorded_path else {
@@ -299,11 +299,9 @@ impl Replay {
             return Err(copy.divergence.clone());
         }
 
-        // A step with an id may belong to parallel branches that take turns in another order.
-        let may_be_other_item = identity.kind == RecordKind::Step
-            && identity.match_by == MatchBy::Position
-            && path.has_run_in_parallel(identity.kind, name);
-        let skipped = if may_be_other_item || belongs_to_one_try(record_key, scope.parent()) {
+        let may_come_first = belongs_to_one_try(record_key, scope.parent())
+            || (identity.kind == RecordKind::Approval && path.has_denial());
+        let skipped = if may_come_first {
             Vec::new()
         } else {
             path.skipped_effects()

@@ -39,10 +39,7 @@ fn a_skipped_step_stops_a_new_step_and_the_return_even_if_it_has_not_finished() 
     let mut replay = next_attempt(&mut server, replay);
     let key = begin(&mut replay, "step:pay");
     let stop = stops::step_not_replayed(&["charge".into()]);
-    assert_eq!(
-        replay.check_new_record(&key, &key, "pay"),
-        Err(stop.clone())
-    );
+    assert_eq!(replay.check_new_record(&key, &key), Err(stop.clone()));
     assert_eq!(replay.go_on_with_return(ROOT), Err(stop));
     assert!(!replay.records.has_pending());
 }
