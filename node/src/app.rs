@@ -6,7 +6,7 @@
 //! deletes an account's data. A `Refusal` is an error that is sent to the client.
 
 use std::net::{IpAddr, Ipv4Addr};
-use std::sync::Arc;
+use std::sync::{Arc, Once};
 
 use http::HeaderMap;
 use muster_actors::admin::Admin;
@@ -181,6 +181,13 @@ impl App {
     #[must_use]
     pub fn client_address(&self, peer: IpAddr, headers: &HeaderMap) -> IpAddr {
         if !self.is_limited(peer) && proxy_hides_client(peer, headers, &self.trusted_proxies) {
+            static LOGGED: Once = Once::new();
+            LOGGED.call_once(|| {
+                tracing::info!(
+                    %peer,
+                    "the clients of a proxy share one address's limits. Add the proxy to `http.trusted_proxies`"
+                );
+            });
             return Ipv4Addr::UNSPECIFIED.into();
         }
         client_address(peer, headers, &self.trusted_proxies)

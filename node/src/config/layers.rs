@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use muster_platform::error::ConfigError;
-use muster_protocol::base::spelling::edit_distance;
+use muster_protocol::base::spelling::{edit_distance, suggest_name};
 use toml::{Table, Value};
 
 use super::{ClientSecret, Config, StoreUrl, file, units, value};
@@ -144,9 +144,13 @@ fn merge(
     for (name, text) in flags {
         let has_name = |known: &&KnownSetting| known.path.join(".") == value::trimmed(name);
         let unknown_setting_error = || {
-            ConfigError(format!(
-                "{name}: unknown setting. See docs/configuration.md for the names of all settings."
-            ))
+            let names: Vec<_> = known.values().map(|known| known.path.join(".")).collect();
+            ConfigError(match suggest_name(name, names.iter().map(String::as_str)) {
+                Some(nearest) => format!("{name}: unknown setting; did you mean {nearest}?"),
+                None => format!(
+                    "{name}: unknown setting. Remove it, or look up its name in docs/configuration.md."
+                ),
+            })
         };
         let KnownSetting { path, sample } = known
             .values()
