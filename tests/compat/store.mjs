@@ -51,7 +51,7 @@ export async function startOn(kind, { url, dataDir }) {
   // A worker's socket has to come back within the grace, however long the comparison takes.
   const set = ["drills.enabled=true", "queue.grace_ms=600000"];
   const isPrevious = path.basename(path.dirname(kind)) === PREVIOUS_RELEASE;
-  return { server: await Server.start({ dataDir, env, set }), who, answers, unfinished, isPrevious };
+  return { server: await Server.start({ dataDir, env, set, closed: true }), who, answers, unfinished, isPrevious };
 }
 
 export async function restored(dump) {
