@@ -21,7 +21,7 @@ import { HOUR_MS } from "../harness/time.mjs";
 import { RESTORED } from "./lib/own-postgres.mjs";
 
 const NO_MIGRATION = { MUSTER_STORE_MIGRATE: "false", MUSTER_HTTP_LISTEN: "127.0.0.1:0" };
-const LAST_RELEASE = inRepository("tests/compat/releases/80a154e.tar.gz");
+const EARLIER_RELEASE = inRepository("tests/compat/releases/80a154e.tar.gz");
 const PERMISSION_ERROR = /permission denied|must be owner|42501|may not advance/;
 
 async function assertSucceeds(words, env) {
@@ -183,7 +183,7 @@ describe("on PostgreSQL", () => {
 
   test("a released store is migrated, and answers as it did to a node with the restricted role", async (t) => {
     const db = await database();
-    const release = await unpack(LAST_RELEASE);
+    const release = await unpack(EARLIER_RELEASE);
     t.after(release.remove);
     const recorded = path.join(release.root, "postgres");
     // Without its origin, the store stands for one that is upgraded in place.
@@ -387,7 +387,7 @@ describe("on the embedded store", () => {
   });
 
   test("the command migrates a released store", async (t) => {
-    const release = await unpack(LAST_RELEASE);
+    const release = await unpack(EARLIER_RELEASE);
     t.after(release.remove);
     const dataDir = path.join(release.root, "sqlite/data");
     const env = { MUSTER_STORE_DATA_DIR: dataDir, ...NO_MIGRATION };

@@ -87,7 +87,7 @@ pub struct Config {
     pub ledger: LedgerSettings,
     /// These settings connect the node to the other nodes of a cluster.
     pub cluster: ClusterConfig,
-    /// These settings let you rehearse crashes and upgrades in a test environment.
+    /// These settings let you rehearse crashes in a test environment.
     pub drills: DrillsConfig,
     /// These settings protect the node from overload. [How limits apply to
     /// users](#how-limits-apply-to-users) explains how users share a node, and what the prefix

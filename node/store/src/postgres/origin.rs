@@ -24,7 +24,7 @@ const DATABASE: &str = "(SELECT oid::bigint FROM pg_database WHERE datname = cur
 pub const NOW_MS: &str = "(extract(epoch FROM clock_timestamp()) * 1000)::bigint";
 
 /// The row has this transaction id while a restore is suspected. No real transaction has this id,
-/// so a starting node of any release resets the open tasks.
+/// so a starting node resets the open tasks.
 const SUSPECTED_RESTORE: u64 = 0;
 
 /// Reads the number of the WAL timeline. The result is null on Aurora, which has no WAL files.

@@ -19,7 +19,7 @@ use crate::tasks::record::warnings::TaskWarning;
 use crate::tasks::record::{Task, TaskStatus};
 
 /// Replaces the erased agent of a stored cleanup. Unlike `NOBODY`, this id has no row in `agents`, so
-/// no release ever submits such a cleanup.
+/// no node ever submits such a cleanup.
 pub const ERASED_AGENT: AgentId = AgentId::from_bytes([0xff; 16]);
 
 /// A cleanup, with the state of the task that carries it out.

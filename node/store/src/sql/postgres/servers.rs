@@ -150,8 +150,8 @@ impl ServerFinder {
         candidate: CandidateServer,
     ) -> (CandidateServer, ConnectResult) {
         // Each server has its own line in the password file. A server without a line gets the
-        // password of the URL's first host. Unlike libpq, release 80a154e accepted such a file, and
-        // a missing line would go unnoticed until a failover.
+        // password of the URL's first host. Otherwise a missing line would go unnoticed until a
+        // failover.
         let mut candidate_config = config_for_candidate(config, &candidate);
         let passwords = self.secrets.passwords.current();
         let own_password = passwords.find_password(&candidate_config);

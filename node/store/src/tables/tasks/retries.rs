@@ -7,7 +7,7 @@
 //!
 //! A retry that is added while the chain's last task is still open is a *fork*. It begins a second
 //! chain, with a copy of the events. A client's request for a fork is rejected, but a replaying parent
-//! can create one, and so could the clients of earlier releases.
+//! can create one.
 //!
 //! `protocol/src/tasks/record/retry.rs` defines which fields a retry keeps. A retry has the same
 //! parent as the original task. It inherits the children and files of the earlier tasks, and the
