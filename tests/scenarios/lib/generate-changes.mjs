@@ -30,7 +30,7 @@ function patternsOf({ pick, maybe, between }, make) {
       oneOf(
         () => [make("group", { change: "rename", body: [step()] }), wait()],
         () => [make("group", { change: "rename", body: [step(), wait()] })],
-        () => [make("all", { body: [step({ change: "rename" }), step()] }), wait()],
+        () => [make("all", { body: [step({ change: "rename", byId: true }), step()] }), wait()],
       ),
     addition: () =>
       oneOf(

@@ -147,9 +147,9 @@ function failsOnce(name, fault, error) {
   return [["once", name.replace("/", "-"), [error ? ["decline", error, PLANNED] : FAULTS[fault]]]];
 }
 
-function stepOptionsOf({ id, name = id, retries, undo, repeatable, reversesNothing }) {
+function stepOptionsOf({ id, name = id, byId, retries, undo, repeatable, reversesNothing }) {
   return {
-    name,
+    ...(byId ? { name: id, id: name } : { name }),
     ...(retries && { retries, backoffMs: 1 }),
     ...(undo && { undo: "script" }),
     ...(repeatable && { repeatable }),
