@@ -232,21 +232,46 @@ test("a direct model call fails a task whose budget limits tokens or cost, befor
   }
 });
 
+test("usage that a callback has reported for a direct model call still exempts the task in a replay", async () => {
+  const model = scriptedModel(({ results }) => [call("work"), call("pay"), say("Done.")][results.length]);
+  const direct = () => streamText({ model: scriptedModel(() => say("Hi.")), prompt: "go" }).text;
+  const tools = {
+    work: { inputSchema: z.object({}), execute: direct },
+    pay: { inputSchema: z.object({}), needsApproval: true, execute: () => "paid" },
+  };
+  async function handler(task) {
+    async function onToolExecutionEnd({ toolCall }) {
+      if (toolCall.toolName === "work") await task.use({ tokens: 15 });
+    }
+    await run(task, { model, tools, onToolExecutionEnd, stopWhen: isStepCount(5) });
+    return task.attempt;
+  }
+  comparison.server.serve(new Worker().task("reporting", handler));
+
+  const { result } = await comparison.server.run("reporting", "go", { budget: { tokens: 999 }, answers: [true] });
+  assert.equal(result, 2);
+});
+
 test("a renamed agent reports its unused memory in the task's log, once", async () => {
   const { server } = comparison;
   const model = scriptedModel(() => say("Hi."));
-  server.serve(new Worker().task("renamed", (task) => run(task, new ToolLoopAgent({ id: task.text, model }))));
+  const worker = new Worker()
+    .task("renamed", (task) => run(task, new ToolLoopAgent({ id: task.text, model })))
+    .task("prompted", (task) => run(task, { model, prompt: "go" }, { memory: `ai-sdk:${task.text}` }));
+  server.serve(worker);
 
-  async function logOfTurn(id) {
-    const { task } = await server.run("renamed", id, { conversation: "renamed" });
+  async function logOfTurn(name, id) {
+    const { task } = await server.run(name, id, { conversation: name });
     const headers = { authorization: `Bearer ${server.env.MUSTER_KEY}` };
     const { data } = await (await fetch(`${server.url}/api/v1/tasks/${task.id}/logs`, { headers })).json();
     return data.map(({ message }) => message).join("\n");
   }
 
-  assert.equal(await logOfTurn("old"), "");
-  assert.match(await logOfTurn("new"), /^No earlier turn has saved the memory 'ai-sdk:new'.* is unused\..*$/);
-  assert.equal(await logOfTurn("new"), "");
+  for (const name of ["renamed", "prompted"]) {
+    assert.equal(await logOfTurn(name, "old"), "");
+    assert.match(await logOfTurn(name, "new"), /^No earlier turn has saved the memory 'ai-sdk:new'.* is unused\..*$/);
+    assert.equal(await logOfTurn(name, "new"), "");
+  }
 });
 
 test("usage that a budget limits must be reported, or the task fails before its next request", async () => {

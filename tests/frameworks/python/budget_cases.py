@@ -106,6 +106,28 @@ def check_uncounted_agent(comparison, run_agent, run_directly):
     assert attempts == {1, 2}
 
 
+def check_report_before_a_replay(comparison, run_agent, run_directly):
+    """One step reports usage, and another runs an uncounted agent. The replay skips both."""
+    attempts = []
+
+    async def handler(world, task):
+        async def look() -> str:
+            """Reports usage in its first call, and asks another agent in its second."""
+            if len(world.requests) == 1:
+                await task.use(tokens=15)
+            else:
+                await run_directly(World(Pattern("", lambda _: say("Hi."), None, None)))
+                task._attempt.stop.is_draining = task.text == "replayed"
+            return "looked"
+
+        attempts.append(task.attempt)
+        await run_agent(world, task, look)
+
+    for text in ("go", "replayed"):
+        assert send(comparison, handler, text, budget={"tokens": 1000}) == ("completed", 3, {"usage_missing"})
+    assert attempts == [1, 1, 2]
+
+
 def check_unknown_cost(comparison, run_agent):
     def handler(world, task):
         return run_agent(world, task, look, cost=lambda *_: None)
@@ -135,6 +157,18 @@ def check_renamed_agent(comparison, run_agent):
     first, [line], last = (log_of(comparison, outcome) for outcome in world.outcomes)
     assert (first, last) == ([], [])
     assert ":new'. If you have renamed the agent, its old memory is unused." in line
+
+
+def check_renamed_memory(comparison, run_agent, **own_input):
+    async def handler(world, task):
+        await run_agent(world, task, look, memory=task.text, **own_input)
+
+    world = comparison.on_muster(
+        Pattern("", lambda _: say("Hi."), None, handler, turns=("old", "new", "new"))
+    )
+    first, [line], last = (log_of(comparison, outcome) for outcome in world.outcomes)
+    assert (first, last) == ([], [])
+    assert line.startswith("No earlier turn has saved the memory 'new'.")
 
 
 BUDGET_CHECKS = [

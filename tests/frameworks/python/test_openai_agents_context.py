@@ -6,7 +6,12 @@ from dataclasses import dataclass, field
 
 import pytest
 from agents import Agent, RunContextWrapper, RunHooks, Runner, function_tool
-from budget_cases import BUDGET_CHECKS, check_uncounted_agent
+from budget_cases import (
+    BUDGET_CHECKS,
+    check_renamed_memory,
+    check_report_before_a_replay,
+    check_uncounted_agent,
+)
 from context_cases import CHECKS, check_lost_changes, outcome_of
 from openai_agents_runs import config, tool
 from pydantic import BaseModel
@@ -217,8 +222,13 @@ def test_budgets_and_names(comparison, check):
     check(comparison, run_agent)
 
 
-def test_an_agent_in_a_thread_fails_a_task_with_a_budget(comparison):
+def test_a_run_with_its_own_input_reports_the_unused_memory(comparison):
+    check_renamed_memory(comparison, run_agent, input="go")
+
+
+@pytest.mark.parametrize("check", [check_uncounted_agent, check_report_before_a_replay])
+def test_an_agent_in_a_thread_fails_a_task_with_a_budget_unless_usage_is_reported(comparison, check):
     def run_in_thread(world):
         return asyncio.to_thread(Runner.run_sync, Agent("inner"), "go", run_config=config(world))
 
-    check_uncounted_agent(comparison, run_agent, run_in_thread)
+    check(comparison, run_agent, run_in_thread)

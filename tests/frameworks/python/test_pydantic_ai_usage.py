@@ -5,7 +5,14 @@ import pickle
 from contextlib import suppress
 
 import pytest
-from budget_cases import BUDGET_CHECKS, check_uncounted_agent, look, send
+from budget_cases import (
+    BUDGET_CHECKS,
+    check_renamed_memory,
+    check_report_before_a_replay,
+    check_uncounted_agent,
+    look,
+    send,
+)
 from comparison import Pattern, cost, usage_of
 from interrupted_answers import check_interrupted_answers
 from pydantic_ai import (
@@ -153,8 +160,13 @@ def test_budgets_and_names(comparison, check):
     check(comparison, run_agent)
 
 
-def test_a_delegate_that_is_not_counted_fails_a_task_with_a_budget(comparison):
-    check_uncounted_agent(comparison, run_agent, lambda world: Agent(model(world)).run("go"))
+def test_a_run_with_its_own_prompt_reports_the_unused_memory(comparison):
+    check_renamed_memory(comparison, run_agent, prompt="go")
+
+
+@pytest.mark.parametrize("check", [check_uncounted_agent, check_report_before_a_replay])
+def test_an_uncounted_delegate_fails_a_task_with_a_budget_unless_usage_is_reported(comparison, check):
+    check(comparison, run_agent, lambda world: Agent(model(world)).run("go"))
 
 
 def test_a_delegate_whose_model_reports_nothing_fails_a_task_with_a_budget(comparison):

@@ -6,7 +6,7 @@ import { AsyncLocalStorage } from "node:async_hooks";
 import * as ai from "ai";
 import type { Attempt } from "../worker/attempt/attempt.js";
 import { ownReportCount, use } from "../worker/operations/usage.js";
-import { noteUncounted, UNCOUNTED_RUNS } from "./uncounted-usage.js";
+import { noteUncounted, recordOwnReport, UNCOUNTED_RUNS } from "./uncounted-usage.js";
 
 interface CallWatch {
   attempt: Attempt;
@@ -44,10 +44,13 @@ export async function watchingDirectCalls<Result>(
 
 /** Call this before a model request too, because a hook such as `prepareStep` may have called the AI SDK. */
 export async function reportDirectCalls(watch = currentWatch.getStore()): Promise<void> {
-  if (!watch || watch.directCallCount <= 0) return;
+  if (!watch || watch.attempt.hasEnded) return;
+  await recordOwnReport(watch.attempt);
+
+  if (watch.directCallCount <= 0) return;
   const { attempt, reportCount, directCallCount } = watch;
   watch.directCallCount = 0;
-  if (attempt.hasEnded || ownReportCount(attempt) > reportCount) return;
+  if (ownReportCount(attempt) > reportCount) return;
 
   noteUncounted(attempt, "a direct call of the AI SDK", "tokens", "cost");
   if (attempt.hasBudget) await use(attempt, { [UNCOUNTED_RUNS]: directCallCount });

@@ -4,8 +4,8 @@
 import type { ModelMessage, ToolContent } from "ai";
 import { NO_ANSWER } from "../client/history/normalization.js";
 import type { History } from "../client/history/history.js";
+import { pathOf } from "../client/http/api.js";
 import type { FilePart } from "../client/tasks/parts.js";
-import type { Turn } from "../client/values.js";
 import { type Attempt, logToTask } from "../worker/attempt/attempt.js";
 import { failIfNew } from "../worker/attempt/new-mistakes.js";
 import { Fatal } from "../worker/errors.js";
@@ -91,18 +91,16 @@ export async function readMessages(
   const savedMessages = messages.map((message) => mapItems(message, withUrl));
   const inputMessages = typeof input === "string" ? [{ role: "user", content: input } as const] : input;
 
-  let hasEarlierAnswer = false;
-  function readTurn(turn: Turn): Turn {
-    hasEarlierAnswer ||= turn.status === "completed" && turn.id !== task.id;
-    return hideRefusedMessage(turn);
-  }
+  if (name !== null && upto === undefined) await logMissingMemory(attempt, name);
 
   // Load the newer messages before the files of the saved messages. All files share one size limit, and the newest
   // files should get the space first.
   const later =
     inputMessages ??
-    withUniqueCallIds(messagesOf(await readHistory(attempt, { after: upto }, attachments, readTurn)), savedMessages);
-  if (name !== null && upto === undefined && hasEarlierAnswer) logMissingMemory(name);
+    withUniqueCallIds(
+      messagesOf(await readHistory(attempt, { after: upto }, attachments, hideRefusedMessage)),
+      savedMessages,
+    );
   const earlier = await withFiles(attachments, savedMessages, files, () => attempt.warn("history_shortened"));
   const allMessages = [...earlier, ...later];
 
@@ -117,7 +115,11 @@ export async function readMessages(
 }
 
 /** The server does not list a conversation's memories, so the line cannot name the unused one. */
-function logMissingMemory(name: string): void {
+async function logMissingMemory(attempt: Attempt, name: string): Promise<void> {
+  if (attempt.conversation === null) return;
+  const turns = await attempt.api.turns(`${pathOf("tasks", attempt.task.id)}/history?files=reference`);
+  if (!turns.slice(0, -1).some(({ status }) => status === "completed")) return;
+
   const text =
     `No earlier turn has saved the memory '${name}'. If you have renamed the agent, its old memory is unused. To ` +
     "keep using it, pass its name to run() as `memory`.";

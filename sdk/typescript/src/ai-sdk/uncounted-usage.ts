@@ -1,5 +1,6 @@
 // Fails a task before its next model request if a budget limits what a model has not reported.
 
+import { randomUUID } from "node:crypto";
 import { pathOf } from "../client/http/api.js";
 import { NotFound, Unauthorized } from "../client/errors.js";
 import type { Fields } from "../client/values.js";
@@ -15,6 +16,7 @@ interface Uncounted {
   /** The kinds that no budget limits. */
   harmlessKinds: Set<Kind>;
   hasCheckedEarlierAttempts: boolean;
+  hasRecordedOwnReport: boolean;
 }
 
 interface TaskFields {
@@ -28,6 +30,8 @@ interface TaskFields {
  * a later attempt that the task's totals are too low.
  */
 export const UNCOUNTED_RUNS = "uncounted_runs";
+/** The meter that tells a later attempt that the application has reported usage, perhaps in a step that a replay skips. */
+const SELF_REPORTED = "self_reported";
 
 const KINDS = new Set<Kind>(["tokens", "cost"]);
 const byAttempt = new WeakMap<Attempt, Uncounted>();
@@ -37,6 +41,7 @@ function uncountedIn(attempt: Attempt): Uncounted {
     kinds: new Set(),
     harmlessKinds: new Set(),
     hasCheckedEarlierAttempts: false,
+    hasRecordedOwnReport: false,
   };
   byAttempt.set(attempt, uncounted);
   return uncounted;
@@ -53,6 +58,15 @@ export function noteUncounted(attempt: Attempt, model: string, ...kinds: Kind[])
   for (const kind of kinds) uncountedIn(attempt).kinds.add(kind);
 }
 
+/** Exempts later attempts too, if the application has reported usage in this one. */
+export async function recordOwnReport(attempt: Attempt): Promise<void> {
+  const uncounted = uncountedIn(attempt);
+  if (!attempt.hasBudget || ownReportCount(attempt) === 0 || uncounted.hasRecordedOwnReport) return;
+  // After `use`, the request's step could no longer be parked to wait for a rate limit.
+  await attempt.reportUsage({ id: randomUUID(), amounts: { [SELF_REPORTED]: "1" } });
+  uncounted.hasRecordedOwnReport = true;
+}
+
 export async function failIfBudgetIsBlind(attempt: Attempt): Promise<void> {
   // An application that reports usage itself makes up for its model.
   if (!attempt.hasBudget || ownReportCount(attempt) > 0) return;
@@ -66,7 +80,7 @@ export async function failIfBudgetIsBlind(attempt: Attempt): Promise<void> {
   const kinds = uncounted.kinds.difference(uncounted.harmlessKinds);
   if (kinds.size === 0) return;
   const [limited] = kinds.intersection(await limitedKinds(attempt));
-  if (limited) {
+  if (limited && !(SELF_REPORTED in (await usageOf(attempt, attempt.task.id)).own)) {
     const message =
       `a budget limits the task's ${limited}, but a model request has not reported that amount. Use a model that ` +
       "reports its usage, start every agent with run(), return every model's cost from `cost`, or report the amount " +

@@ -7,7 +7,7 @@ from weakref import WeakKeyDictionary
 
 from .._attempt.attempt import Attempt
 from .._attempt.new_mistakes import fail_if_new
-from .._shared.documents import Turn
+from .._operations.task_files import fetch_turns
 from .._shared.errors import Fatal
 from .._shared.option_names import inapplicable_option
 from .._shared.values import now_ms
@@ -46,11 +46,15 @@ def using_memory(attempt: Attempt, name: str | None, *, has_own_input: bool) -> 
         names.discard(name)
 
 
-def log_missing_memory(attempt: Attempt, name: str, turns: list[Turn]) -> None:
-    """Call this if no turn has saved the memory `name`. `turns` ends with the current turn.
+async def log_missing_memory(attempt: Attempt, name: str) -> None:
+    """Call this if no turn has saved the memory `name`.
 
     The server does not list a conversation's memories, so the line cannot name the unused one.
     """
+    if not attempt.task.get("conversation_id"):
+        return
+
+    turns = await fetch_turns(attempt, after=None, last=None)
     if any(turn["status"] == "completed" for turn in turns[:-1]):
         text = (
             f"No earlier turn has saved the memory {name!r}. If you have renamed the agent, its old memory is "
@@ -75,7 +79,12 @@ class SavedMemory:
         """
         if has_own_input and self._task._attempt.task.get("conversation_id"):
             self._continued = self._task._attempt.states.get(self.name)
-        return await self._task.state(self.name) if self._continued is None else self._continued
+        if self._continued is not None:
+            return self._continued
+
+        if not (state := await self._task.state(self.name)):
+            await log_missing_memory(self._task._attempt, self.name)
+        return state
 
     def save(self, state: Any, *, on_conflict: Any = None) -> None:
         """Saves the state. If that would discard the messages of another run, `on_conflict` takes its place.

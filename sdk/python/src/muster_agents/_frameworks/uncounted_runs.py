@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 
 from .._attempt.attempt import Attempt
 from .._operations.meters import count_usage
-from .uncounted_usage import UNCOUNTED_RUNS, note_uncounted
+from .uncounted_usage import UNCOUNTED_RUNS, note_uncounted, record_own_report
 
 
 @dataclass
@@ -52,8 +52,12 @@ async def report_uncounted_runs() -> None:
 
 async def _report(watch: _Watch) -> None:
     attempt = watch.attempt
+    if attempt.has_ended:
+        return
+    await record_own_report(attempt)
+
     agents, watch.agents = watch.agents, []
-    if not agents or attempt.has_ended or attempt.own_usage_report_count > watch.report_count:
+    if not agents or attempt.own_usage_report_count > watch.report_count:
         return
 
     for agent in agents:

@@ -10,6 +10,7 @@ from typing import Any
 from weakref import WeakKeyDictionary
 
 from .._attempt.attempt import Attempt
+from .._operations.meters import count_usage
 from .._rest.api import path_of
 from .._shared.errors import NotFound, Unauthorized
 from .failures import fail_task, fatal_error
@@ -17,6 +18,8 @@ from .failures import fail_task, fatal_error
 # The meter of the agents that have run outside the adapter. A replay skips the tool that ran such an agent, so only
 # this meter tells a later attempt that the task's totals are too low.
 UNCOUNTED_RUNS = "uncounted_runs"
+# The meter that tells a later attempt that the application has reported usage, perhaps in a step that a replay skips.
+_SELF_REPORTED = "self_reported"
 
 
 @dataclass
@@ -25,6 +28,7 @@ class _Uncounted:
     kinds: set[str] = field(default_factory=set)
     harmless_kinds: set[str] = field(default_factory=set)
     has_checked_earlier_attempts: bool = False
+    has_recorded_own_report: bool = False
 
 
 _by_attempt: WeakKeyDictionary[Attempt, _Uncounted] = WeakKeyDictionary()
@@ -33,6 +37,14 @@ _by_attempt: WeakKeyDictionary[Attempt, _Uncounted] = WeakKeyDictionary()
 def note_uncounted(attempt: Attempt, model: str | None, *kinds: str) -> None:
     attempt.warn("usage_missing", model)
     _by_attempt.setdefault(attempt, _Uncounted()).kinds.update(kinds)
+
+
+async def record_own_report(attempt: Attempt) -> None:
+    """Exempts later attempts too, if the application has reported usage in this one."""
+    uncounted = _by_attempt.setdefault(attempt, _Uncounted())
+    if attempt.has_budget and attempt.own_usage_report_count and not uncounted.has_recorded_own_report:
+        await count_usage(attempt, {_SELF_REPORTED: 1})
+        uncounted.has_recorded_own_report = True
 
 
 async def fail_if_budget_is_blind(attempt: Attempt) -> None:
@@ -47,7 +59,8 @@ async def fail_if_budget_is_blind(attempt: Attempt) -> None:
 
     if not (kinds := uncounted.kinds - uncounted.harmless_kinds):
         return
-    if limited := kinds & await _limited_kinds(attempt):
+    limited = kinds & await _limited_kinds(attempt)
+    if limited and _SELF_REPORTED not in (await _usage_of(attempt, attempt.task["id"]))["own"]:
         message = (
             f"a budget limits the task's {min(limited)}, but a model request has not reported that amount. Use a "
             "model that reports its usage, start every agent with run(), return every model's cost from `cost`, or "

@@ -24,7 +24,7 @@ from .._frameworks.state_files import StateFiles
 from .._messages.exchanges import NO_MESSAGE
 from .._messages.history import History, openai_file, without_message
 from .._messages.reasoning import object_at
-from .._operations.task_files import fetch_turns, history_of, read_turns
+from .._operations.task_files import history_of, read_turns
 from .._shared.documents import Turn
 from .._shared.errors import Fatal, make_fatal
 from .._shared.option_names import inapplicable_option
@@ -116,9 +116,7 @@ class Memory:
 
     async def log_if_missing(self) -> None:
         if self._name is not None and not self._saved_state:
-            attempt = self._task._attempt
-            turns = self._turns or await fetch_turns(attempt, after=None, last=None)
-            log_missing_memory(attempt, self._name, turns)
+            await log_missing_memory(self._task._attempt, self._name)
 
     def _reject_thread(self) -> None:
         reason = "Muster selects the graph's state by conversation and `memory` name"

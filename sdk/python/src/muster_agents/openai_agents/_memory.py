@@ -12,7 +12,7 @@ from typing import Any
 
 from agents import Agent, InputGuardrailTripwireTriggered, ItemHelpers, RunResult
 
-from .._frameworks.memories import SavedMemory, log_missing_memory
+from .._frameworks.memories import SavedMemory
 from .._frameworks.refused_messages import has_answer, without_refused
 from .._frameworks.state_files import SavedState, StateFiles
 from .._messages.exchanges import NO_MESSAGE, Exchange
@@ -98,8 +98,6 @@ class Memory:
         self._turns = await read_turns(
             self._task._attempt, self._files.attachments, after=self._state.get("upto")
         )
-        if self._saved and not self._state:
-            log_missing_memory(self._task._attempt, self._saved.name, self._turns)
         self._accepts_file = suits
         if any(turn["status"] == "completed" for turn in self._turns[:-1]):
             await self._read_rejected_ids()

@@ -12,7 +12,7 @@ from typing import Any
 
 from pydantic_ai import messages as ai
 
-from .._frameworks.memories import SavedMemory, log_missing_memory
+from .._frameworks.memories import SavedMemory
 from .._frameworks.refused_messages import without_refused
 from .._frameworks.response_parts import displayable
 from .._frameworks.state_files import SavedState, StateFiles
@@ -64,8 +64,6 @@ async def read_conversation(
     """Returns the messages that were saved under a name, and the exchanges of the turns since then."""
     state: _State = await memory.read(has_own_input=False) if memory else {}
     turns = await read_turns(task._attempt, files.attachments, after=state.get("upto"))
-    if memory and not state:
-        log_missing_memory(task._attempt, memory.name, turns)
     history = history_of(task._attempt, without_refused(turns))
     await files.load(state)
     saved_messages = ai.ModelMessagesTypeAdapter.validate_python(state.get("messages", []))
