@@ -51,8 +51,8 @@ const COUNT_TIMEOUT_MS: i64 = 600_000;
 struct CachedUsage {
     /// The total in the store, plus the bytes that this node has flushed since it read that total.
     bytes: EstimatedTotal,
-    /// `true` once the store's total has been read. Until then, `bytes` says nothing.
-    is_loaded: bool,
+    /// Set once the store's total has been read. Until then, `bytes` says nothing.
+    loaded: Arc<tokio::sync::OnceCell<()>>,
     /// `true` if this node's last count of the owner's rows found the quota full. Deleting data
     /// resets the flag.
     is_counted_full: bool,
@@ -306,10 +306,9 @@ impl Quotas {
     /// Reads the owner's total unless it is cached. This has no time limit, because there is no
     /// estimate to fall back on.
     async fn load_total(&self, owner: QuotaOwner) -> StoreResult<()> {
-        if self.usage.upsert(owner, |usage| usage.is_loaded) {
-            return Ok(());
-        }
-        self.reload_total(owner).await
+        let loaded = self.usage.upsert(owner, |usage| usage.loaded.clone());
+        loaded.get_or_try_init(|| self.reload_total(owner)).await?;
+        Ok(())
     }
 
     async fn reload_total(&self, owner: QuotaOwner) -> StoreResult<()> {
@@ -323,10 +322,8 @@ impl Quotas {
         // the store's total and the in-memory total.
         let _flush_guard = self.flushing.lock().await;
         let bytes = self.store.stored_bytes(owner).await?;
-        self.usage.with(&owner, |usage| {
-            usage.bytes.set_count(bytes);
-            usage.is_loaded = true;
-        });
+        self.usage
+            .with(&owner, |usage| usage.bytes.set_count(bytes));
         Ok(())
     }
 

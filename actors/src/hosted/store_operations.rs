@@ -14,6 +14,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use muster_protocol::base::error_code::ErrorCode;
 use muster_protocol::base::json::Json;
 use muster_protocol::hosted::PAGE_BYTES;
 use muster_protocol::hosted::names::InstanceKey;
@@ -181,10 +182,11 @@ impl InstanceStoreRunner {
         } = &*self.relay.context;
 
         let _permit = self.load_permits.acquire().await;
-        let is_within_quota = quotas
-            .admit(self.quota_owner(&key.class).await?, 0)
-            .await
-            .is_ok();
+        let is_within_quota = match quotas.admit(self.quota_owner(&key.class).await?, 0).await {
+            Ok(()) => true,
+            Err(refusal) if refusal.code == ErrorCode::QuotaExceeded => false,
+            Err(_) => return Ok(InstanceStoreResult::Unavailable),
+        };
         // A limit of 0 lets the claim succeed only if the instance already exists.
         let instances_max = if is_within_quota {
             limits.hosted_instances_per_class_max
