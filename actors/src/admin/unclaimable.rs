@@ -13,9 +13,11 @@ use muster_protocol::admin::unclaimable::{
     AgentWorkers, ClaimObstacle, OnlineAgents, about_awaited_cleanup, is_overdue_direct_task,
     may_report_offline_provider, record_if_overdue,
 };
+use muster_protocol::agents::agent::Agent;
 use muster_protocol::agents::capability::{has, normalized};
 use muster_protocol::agents::discovery::DiscoveryQuery;
 use muster_protocol::base::ids::{AgentId, TaskId};
+use muster_protocol::queues::matching::meets_min_price;
 use muster_protocol::tasks::record::Task;
 use muster_protocol::tasks::record::queue_record::{Lane, QueueAudience};
 use muster_protocol::tasks::record::warnings::WarningView;
@@ -43,7 +45,7 @@ struct CachedAgents {
 #[derive(Clone)]
 struct CachedProvider {
     expires_ms: u64,
-    lacks_worker: bool,
+    workers: AgentWorkers,
 }
 
 /// The recent lookups.
@@ -133,64 +135,63 @@ impl Admin {
             return Ok(Some(ClaimObstacle::ProviderOffline));
         }
 
+        let Some(agent) = if_found(store.agent(provider).await)? else {
+            return Ok(None);
+        };
         // An agent that has announced a list without the capability keeps its orders, so their
         // buyers must learn that they may wait in vain.
-        if let Some(agent) = if_found(store.agent(provider).await)?
-            && !agent.shares_owner_with(task.client, task.client_owner)
+        if !agent.shares_owner_with(task.client, task.client_owner)
             && !has(&agent.capabilities, &task.capability)
         {
             return Ok(Some(ClaimObstacle::ProviderLacksCapability));
         }
 
-        self.missing_worker(provider, &task.capability).await
+        Ok(match self.cached_workers(&agent, &task.capability).await? {
+            // The worker may be restarting, or a deploy may have dropped its handler, so the task stays open.
+            AgentWorkers::Absent => Some(ClaimObstacle::ProviderLacksWorker),
+            AgentWorkers::Pool(pool) if task.trigger().is_none() => {
+                (!meets_min_price(task, &agent, pool.min_price)).then_some(ClaimObstacle::Price)
+            }
+            AgentWorkers::Pool(_) | AgentWorkers::Unknown => None,
+        })
     }
 
-    /// Returns an obstacle if an agent has connected workers, but none for this capability. The
-    /// worker may be restarting, or a deploy may have dropped its handler, so the task stays open.
-    async fn missing_worker(
-        &self,
-        provider: AgentId,
-        capability: &str,
-    ) -> StoreResult<Option<ClaimObstacle>> {
-        if !self.core.pubsub.has_subscribers(&pool_topic(provider)) {
-            return Ok(None);
+    async fn cached_workers(&self, agent: &Agent, capability: &str) -> StoreResult<AgentWorkers> {
+        if !self.core.pubsub.has_subscribers(&pool_topic(agent.id)) {
+            return Ok(AgentWorkers::Unknown);
         }
 
         let cache = &self.online_agents.by_provider_and_capability;
-        let key = (provider, capability.to_owned());
+        let key = (agent.id, capability.to_owned());
         let now_ms = self.core.environment.monotonic_ms();
-        let lacks_worker = match cache.get(&key) {
-            Some(cached) if now_ms < cached.expires_ms => cached.lacks_worker,
-            _ => {
-                let lacks_worker = self.lacks_worker(provider, capability).await?;
-                let cached = CachedProvider {
-                    expires_ms: self.core.environment.monotonic_ms() + CACHE_MS,
-                    lacks_worker,
-                };
-                cache.retain(|other| now_ms < other.expires_ms);
-                cache.insert(key, cached);
-                lacks_worker
-            }
-        };
-        Ok(lacks_worker.then_some(ClaimObstacle::ProviderLacksWorker))
-    }
-
-    async fn lacks_worker(&self, provider: AgentId, capability: &str) -> StoreResult<bool> {
-        let store = &self.core.store;
-        let Some(agent) = if_found(store.agent(provider).await)? else {
-            return Ok(false);
-        };
-
-        // Pools report only the capabilities that their agent lists, and nothing is known about
-        // what a polling worker accepts.
-        let is_listed =
-            has(&agent.capabilities, capability) || agent.handlers.has_trigger(capability);
-        if !is_listed || !store.agents_with_leases(vec![provider]).await?.is_empty() {
-            return Ok(false);
+        if let Some(cached) = cache.get(&key)
+            && now_ms < cached.expires_ms
+        {
+            return Ok(cached.workers);
         }
 
-        let workers = self.find_workers(capability, &[provider]).await?;
-        Ok(matches!(workers.get(&provider), Some(AgentWorkers::Absent)))
+        let workers = self.workers_of(agent, capability).await?;
+        let cached = CachedProvider {
+            expires_ms: self.core.environment.monotonic_ms() + CACHE_MS,
+            workers: workers.clone(),
+        };
+        cache.retain(|other| now_ms < other.expires_ms);
+        cache.insert(key, cached);
+        Ok(workers)
+    }
+
+    async fn workers_of(&self, agent: &Agent, capability: &str) -> StoreResult<AgentWorkers> {
+        // Pools report only the capabilities that their agent lists, and nothing is known about
+        // what a polling worker accepts.
+        let store = &self.core.store;
+        let is_listed =
+            has(&agent.capabilities, capability) || agent.handlers.has_trigger(capability);
+        if !is_listed || !store.agents_with_leases(vec![agent.id]).await?.is_empty() {
+            return Ok(AgentWorkers::Unknown);
+        }
+
+        let mut workers = self.find_workers(capability, &[agent.id]).await?;
+        Ok(workers.remove(&agent.id).unwrap_or(AgentWorkers::Unknown))
     }
 
     async fn cached_online_agents(

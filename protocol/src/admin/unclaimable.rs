@@ -9,7 +9,7 @@
 
 use super::live::WorkerPoolRow;
 use crate::base::time::Timestamp;
-use crate::queues::matching::{CandidateAgent, WorkFilter};
+use crate::queues::matching::{CandidateAgent, WorkFilter, meets_min_price};
 use crate::tasks::record::queue_record::QueueRecord;
 use crate::tasks::record::warnings::WarningView;
 use crate::tasks::record::{Task, TaskStatus};
@@ -152,7 +152,7 @@ fn agent_obstacle(
     if version.is_some_and(|version| !pool.versions.contains(&version)) {
         return Some(ClaimObstacle::Version);
     }
-    (!candidate.meets_min_price(task, pool.min_price)).then_some(ClaimObstacle::Price)
+    (!meets_min_price(task, &candidate.agent, pool.min_price)).then_some(ClaimObstacle::Price)
 }
 
 /// Names the reason for which [`CandidateAgent::may_claim`] has refused a task.

@@ -64,8 +64,7 @@ pub struct WorkFilter {
     pub addressing: Addressing,
     /// Limits the worker to these of its agent's capabilities.
     pub capabilities: Option<Vec<String>>,
-    /// The lowest price that the worker accepts. [`CandidateAgent::meets_min_price`] has the
-    /// exceptions.
+    /// The lowest price that the worker accepts. [`meets_min_price`] has the exceptions.
     pub min_price: Option<Amount>,
     /// Set if the worker can replay step records.
     pub records: Option<ReplaySupport>,
@@ -209,14 +208,14 @@ impl CandidateAgent {
             return false;
         }
 
-        let meets_min_price = filter
+        let passes_min_price = filter
             .min_price
-            .is_none_or(|min_price| self.meets_min_price(task, min_price));
+            .is_none_or(|min_price| meets_min_price(task, agent, min_price));
         if options.policy.has_named_provider {
             return agent.id == task.provider
                 && agent.status.may_connect()
                 && filter.allows_capability(&task.capability)
-                && meets_min_price;
+                && passes_min_price;
         }
 
         if let QueueAudience::Handler(recipient) = options.audience {
@@ -264,7 +263,7 @@ impl CandidateAgent {
 
         let meets_agent_price =
             has_begun_at_old_price || task.pays_enough(agent, is_ledger_required);
-        meets_agent_price && meets_min_price
+        meets_agent_price && passes_min_price
     }
 
     /// Returns whether the agent may run a task that it has submitted.
@@ -273,22 +272,22 @@ impl CandidateAgent {
         task.may_run_on_own_client()
             || task.is_for_own_workers() && has(&self.sole_capabilities, &task.capability)
     }
+}
 
-    /// Returns whether a task passes a worker's `min_price`. The minimum does not apply to a cleanup,
-    /// or to a task that the agent's own owner has addressed to it. Nor does it apply to another owner's
-    /// paid task that this agent has parked, because that order keeps its terms.
-    #[must_use]
-    pub fn meets_min_price(&self, task: &Task, min_price: Amount) -> bool {
-        let is_exempt = task.queue.as_ref().is_some_and(|record| {
-            if self.agent.shares_owner_with(task.client, task.client_owner) {
-                return record.options.policy.has_named_provider;
-            }
-            record.replay.is_some()
-                && record.recent_workers.contains(&self.agent.id)
-                && task.payment.escrow == EscrowState::Held
-        });
-        is_exempt || task.cleanup().is_some() || task.fixed_price().unwrap_or_default() >= min_price
-    }
+/// Returns whether a task passes the `min_price` of one of the agent's workers. The minimum does not
+/// apply to a cleanup, or to an addressed task that comes from the agent's own owner or has begun. Nor
+/// does it apply to another owner's paid task that this agent has parked, which keeps its terms.
+#[must_use]
+pub fn meets_min_price(task: &Task, agent: &Agent, min_price: Amount) -> bool {
+    let is_own = agent.shares_owner_with(task.client, task.client_owner);
+    let is_exempt = task.queue.as_ref().is_some_and(|record| {
+        if record.options.policy.has_named_provider {
+            return is_own || record.attempt > 0;
+        }
+        let is_parked = record.replay.is_some() && record.recent_workers.contains(&agent.id);
+        is_parked && !is_own && task.payment.escrow == EscrowState::Held
+    });
+    is_exempt || task.cleanup().is_some() || task.fixed_price().unwrap_or_default() >= min_price
 }
 
 /// Decides whether an agent is now barred from public tasks. `strikes` is the number of public

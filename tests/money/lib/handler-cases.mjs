@@ -304,7 +304,8 @@ export const HANDLER_CASES = {
     const [cheap, fair] = [await order("1"), await order("7.5")];
 
     assert.equal((await worker.next()).task.id, fair.id);
-    assert.equal((await market.ok(planner, `GET /tasks/${cheap.id}`)).status, "pending");
+    const warningOf = async () => (await market.ok(planner, `GET /tasks/${cheap.id}`)).warnings?.[0];
+    assert.equal((await until("the buyer learns why it waits", warningOf)).code, "no_worker_price");
   },
 
   async "a task's vote closes with the last ballot, or without a winner when the task ends"(market) {
