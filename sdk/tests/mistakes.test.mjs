@@ -141,6 +141,8 @@ test("undeclared output fields are removed, and fields that the schema renames s
   assert.deepEqual(await sentWith(renaming), { users: [{ user_name: "ann" }] });
   const asText = z.object({ id: z.int() }).transform(({ id }) => `user ${id}`);
   assert.deepEqual(await sentWith(asText), { users: [{ id: 1 }] });
+  const asNote = z.object({ note: z.string().optional() }).transform(({ note }) => note ?? "");
+  assert.deepEqual(await sentWith(asNote), { users: [{}] });
 
   const renamedList = z
     .object({ users: z.array(z.object({ id: z.int() })) })

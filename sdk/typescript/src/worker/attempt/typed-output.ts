@@ -42,7 +42,9 @@ async function withoutUnreadFields(type: TaskType, json: unknown): Promise<unkno
     if (typeof value !== "object" || value === null) return value;
     return new Proxy(value, {
       get(target, name) {
-        if (isFields(target) && Object.hasOwn(target, name)) readNames.getOrInsert(target, new Set()).add(name);
+        // Awaiting a value reads its `then`, and does not open it.
+        const isAwaited = name === "then" && !Object.hasOwn(target, name);
+        if (isFields(target) && !isAwaited) readNames.getOrInsert(target, new Set()).add(name);
         return watched(Reflect.get(target, name));
       },
     });
