@@ -200,6 +200,19 @@ describe("a replay", { concurrency: true }, () => {
     ]);
   });
 
+  test("continues steps that queue for a semaphore in another order, if their arguments differ", async () => {
+    const [model, effect] = [new TaskModel(), effects()];
+    const end = await model.runTwice(async (task) => {
+      const orders = task.attempt === 1 ? ["a", "b"] : ["c", "d", "a", "b"];
+      async function payInTurn() {
+        for (let order; (order = orders.shift());) await task.step({ name: "pay", id: order }, effect(order), order);
+      }
+      await Promise.all([payInTurn(), payInTurn()]);
+      await park(task);
+    });
+    assert.deepEqual([end.error, effect.log], [undefined, ["a", "b", "c", "d"]]);
+  });
+
   test("stops if it skips the first of two children of one target", async () => {
     const end = await new TaskModel().runTwice(async (task) => {
       if (task.attempt === 1) await task.call("pay", "a");

@@ -130,13 +130,18 @@ async def check_new_operation(attempt: "Attempt", scope: Scope, key: str, kind: 
     path = attempt.replay.recorded_path_of(parent)
     operation = scope.operation
 
+    def may_come_first() -> bool:
+        if belongs_to_one_try(key, parent.key) or (kind == "approval" and path.has_denial):
+            return True
+        has_id = kind == "step" and operation.matching != "step"
+        return has_id and path.is_other_item(name, operation.digest)
+
     def mismatch() -> Exception | None:
         if operation.target is not None and path.has_unmatched_child_like(key):
             return stops.child_input_changed(operation.target)
         if copy := path.owing_copy(kind, name):
             return copy.divergence()
-        may_come_first = belongs_to_one_try(key, parent.key) or (kind == "approval" and path.has_denial)
-        if not may_come_first and (skipped := path.skipped_effects()):
+        if not may_come_first() and (skipped := path.skipped_effects()):
             return stops.step_not_replayed(_names(skipped))
         # A charge or a message that stays unmatched stops the task later anyway, so stop before the duplicate.
         if scope.matcher and (unmatched := scope.matcher.unmatched_effects()):

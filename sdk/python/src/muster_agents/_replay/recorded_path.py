@@ -123,12 +123,19 @@ class RecordedPath:
             and not record["key"].startswith(STARTED_PREFIX)
             and not belongs_to_one_try(record["key"], scope_key)
         ]
-        self.has_overlapped = any(
-            later.get("began", 0) < earlier.get("order", math.inf) for earlier, later in pairwise(records)
-        )
+        # The kinds and names of the operations that ran at the same time as another one.
+        self._parallel_names = {
+            (record["kind"], record["name"])
+            for earlier, later in pairwise(records)
+            if later.get("began", 0) < earlier.get("order", math.inf)
+            for record in (earlier, later)
+        }
+        self.has_overlapped = bool(self._parallel_names)
         self._name_start = len(scope_key) + 1
         # The records that the try must still reach, by key.
         self._expected: dict[str, Record] = {}
+        # The keys of the expected records, by name and digest.
+        self._keys_by_work: defaultdict[tuple[str, str | None], list[str]] = defaultdict(list)
         # A retry drops an approval in order to ask again, and cannot reach the later records before the answer.
         # These are such records by key, each with the number of approvals that come first.
         self._conditional: dict[str, tuple[int, Record]] = {}
@@ -139,7 +146,7 @@ class RecordedPath:
             if gaps := stored.gaps_before(record):
                 self._conditional[record["key"]] = (gaps, record)
             else:
-                self._expected[record["key"]] = record
+                self._expect(record)
         self._initially_expected = set(self._expected)
         # The copies that the try has raised, by the key of their record.
         self._copies: dict[str, RaisedCopy] = {}
@@ -180,7 +187,7 @@ class RecordedPath:
         for key, (gaps, record) in list(self._conditional.items()):
             if self.has_denial or gaps <= self._answer_count:
                 del self._conditional[key]
-                self._expected[key] = record
+                self._expect(record)
 
     def go_on(self, how: str) -> None:
         """Notes that the scope writes output or returns."""
@@ -232,6 +239,25 @@ class RecordedPath:
             for record in self._expected.values()
             if record["kind"] in ("step", "call") and record["status"] != "caught"
         ]
+
+    def is_other_item(self, name: str, digest: str | None) -> bool:
+        """Returns whether a new step is one of several parallel ones, and has other arguments than each unreached one.
+
+        Otherwise the step could be a recorded one under another id.
+        """
+        # A record of an old format has no digest.
+        has_lookalike = self._has_unreached(name, digest) or self._has_unreached(name, None)
+        return ("step", name) in self._parallel_names and not has_lookalike
+
+    def _expect(self, record: Record) -> None:
+        self._expected[record["key"]] = record
+        self._keys_by_work[record["name"], record.get("digest")].append(record["key"])
+
+    def _has_unreached(self, name: str, digest: str | None) -> bool:
+        keys = self._keys_by_work.get((name, digest), [])
+        while keys and keys[-1] not in self._expected:
+            keys.pop()
+        return bool(keys)
 
     def _owes(self, copy: RaisedCopy, kind: str = "", name: str = "") -> bool:
         if copy.owed_next:

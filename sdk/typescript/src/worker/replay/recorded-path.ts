@@ -11,7 +11,7 @@
 import { isFields } from "../../client/values.js";
 import { causesOf, ReplayDiverged } from "../errors.js";
 import { FORMAT, isFinished, isOpen, isWork, type Records, STARTED_CHILD_PREFIX, type StepRecord } from "./records.js";
-import type { Operation } from "./scope.js";
+import { nameOnPath, type Operation } from "./scope.js";
 
 /** Matches the key of a cleanup, or of a child without an id. The first group is the key up to the input's digest. */
 const CHILD_KEY = /^(.*[:@])[0-9a-f]{24}(?::\$start)?#\d+(?:\/call:\d+#1)?$/s;
@@ -65,8 +65,8 @@ function divergence({ name, number, error }: StepRecord): ReplayDiverged {
 }
 
 export class RecordedPath {
-  /** Whether any sibling ran at the same time as another one. */
-  readonly hasOverlap: boolean;
+  /** The names of the siblings that ran at the same time as another one. */
+  readonly #parallelNames = new Set<string>();
   readonly #expectedKeys = new Set<string>();
   /** The expected siblings that this try has not reached, by key. */
   readonly #unreached = new Map<string, StepRecord>();
@@ -80,6 +80,8 @@ export class RecordedPath {
   #answerCount = 0;
   /** A no may skip the remaining approvals, so all their records are expected, and only an approval may be new. */
   #hasDenial = false;
+  /** The keys of the expected steps, by their name and digest. */
+  readonly #stepsByWork = new Map<string, string[]>();
   /** The keys of the unreached children, by their target prefix. */
   readonly #unreachedChildren = new Map<string, Set<string>>();
   /** In a task with old records, the children that are still expected, by their target prefix, newest first. */
@@ -97,10 +99,12 @@ export class RecordedPath {
       .filter(
         ({ key, kind, left_behind }) => !left_behind && kind !== "message" && !key.startsWith(STARTED_CHILD_PREFIX),
       );
-    this.hasOverlap = siblings.some((later, index) => {
+    for (const [index, later] of siblings.entries()) {
       const earlier = siblings[index - 1];
-      return later.state?.is_parallel || (earlier && (later.began ?? 0) < (earlier.order ?? Infinity));
-    });
+      const overlaps = earlier && (later.began ?? 0) < (earlier.order ?? Infinity);
+      if (overlaps) this.#parallelNames.add(pathNameOf(earlier));
+      if (overlaps || later.state?.is_parallel) this.#parallelNames.add(pathNameOf(later));
+    }
 
     // An operation that runs again may end differently. Whatever began between its failure and its new outcome belongs
     // to an earlier try. These are the `began` of the first such operation, and the `order` of the last new outcome.
@@ -131,6 +135,10 @@ export class RecordedPath {
       if (namesChild(record) && !belongsToOneTry) this.#addChild(record, records.lowestFormat < FORMAT);
     }
     for (const children of this.#childrenInOrder.values()) children.reverse();
+  }
+
+  get hasOverlap(): boolean {
+    return this.#parallelNames.size > 0;
   }
 
   get hasSkippedEffects(): boolean {
@@ -202,8 +210,16 @@ export class RecordedPath {
   }
 
   /** Whether a new operation may begin although expected records are unreached. */
-  mayComeFirst({ kind }: Operation, key: string): boolean {
-    return NESTED_CLEANUP_KEY.test(key) || (kind === "approval" && this.#hasDenial);
+  mayComeFirst(operation: Operation, key: string): boolean {
+    const { kind, recognition, digest } = operation;
+    if (NESTED_CLEANUP_KEY.test(key) || (kind === "approval" && this.#hasDenial)) return true;
+
+    const name = nameOnPath(operation);
+    if (kind !== "step" || recognition === "step" || !this.#parallelNames.has(name)) return false;
+
+    // Parallel branches may take turns in another order. Only its arguments show that this step is not a recorded one
+    // under another id. A record of an old format has no digest.
+    return !this.#hasUnreachedStep(name, digest) && !this.#hasUnreachedStep(name, undefined);
   }
 
   /**
@@ -225,10 +241,15 @@ export class RecordedPath {
   }
 
   #expect(record: StepRecord): void {
-    const { key, status } = record;
+    const { key, kind, status, digest } = record;
     this.#expectedKeys.add(key);
     this.#unreached.set(key, record);
     if (isWork(record) && status !== "caught") this.#unreachedEffects.set(key, record);
+    if (kind === "step") this.#stepsByWork.getOrInsert(`${pathNameOf(record)} ${digest}`, []).push(key);
+  }
+
+  #hasUnreachedStep(name: string, digest: string | undefined): boolean {
+    return Boolean(this.#stepsByWork.get(`${name} ${digest}`)?.findLast((key) => this.#unreached.has(key)));
   }
 
   #stopExpecting(key: string): void {
