@@ -39,7 +39,7 @@ pub const CLIENT_FRAMES: &[FrameEntry] = &[
     frame(
         "send",
         "Sends a direct message to every connection of a peer, and to the `on:direct` handler of an agent.",
-        r#"{"type":"object","required":["type","to","data"],"properties":{"type":{"const":"send"},"to":{"type":"string","minLength":1,"maxLength":128},"data":{},"idempotencyKey":{"type":"string","description":"An agent's handler runs only once for a key that is repeated within a day."},"requestId":{"type":"string","minLength":1,"maxLength":128}}}"#,
+        r#"{"type":"object","required":["type","to","data"],"properties":{"type":{"const":"send"},"to":{"type":"string","minLength":1,"maxLength":128},"data":{},"idempotencyKey":{"type":"string","description":"A key that is repeated within a day reaches no connection and no handler again."},"requestId":{"type":"string","minLength":1,"maxLength":128}}}"#,
     ),
     frame(
         "intervention",

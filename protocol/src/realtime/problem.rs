@@ -58,7 +58,7 @@ problems! {
     KeyMismatch = "idempotency_mismatch", 422, "This idempotency key was used for a request with other content. Use a new key for each new request.";
     ClaimLost = "claim_lost", 409, "This message is no longer assigned to you, so stop processing it. The message was already processed, or will be delivered again.";
     QueueFull = "queue_full", 429, "Too many messages are waiting for the app's subscriber groups. Retry after the subscribers have processed some messages.";
-    RecipientBusy = "recipient_busy", 409, "The agent has too many unfinished or stored messages from this sender. Send the message again after the agent has handled some.";
+    RecipientBusy = "recipient_busy", 409, "The recipient has too many unfinished or stored messages from this sender, or 200 of them wait for the store. Send the message again later.";
     TooManyGroups = "too_many_groups", 429, "There are too many subscriber groups. The limit is 32 per channel and 10,000 per app. Join an existing \
      group, or wait for an empty group to expire after a day.";
     BackendError = "backend_error", 503, "The server's store is unavailable. Retry later.";
