@@ -55,6 +55,17 @@ test("G22: a completed child is undone when its parent fails, unless a step arou
   assert.equal(covered(UNDO), "G17 an undo was submitted that was not due");
 });
 
+test("G17: a child's undo runs before that of an earlier step of its parent", () => {
+  const handler = [op("step0", { undo: true }), SAGA[1]];
+  const adopted = { ...UNDO, of: "A", outcome: { undoing: { key: "k" } } };
+  const violations = (ownUndoAt) => {
+    const own = cleanup("Y", "step0", { completed_at: time(ownUndoAt) });
+    return verdict(handler, [CHARGED, withCleanups([A, C], own, adopted), FINISHED]);
+  };
+  assert.doesNotMatch(violations(2_000), /reverse order/);
+  assert.match(violations(500), /G17 undos did not run in reverse order/);
+});
+
 test("a run waits for the server only while its last snapshot lacks something", () => {
   const awaits = (...snapshots) => awaitsServer({ setup: {}, handler: SAGA }, [...CHARGED, ...snapshots]);
   assert.equal(awaits(withCleanups([A, C])), true);

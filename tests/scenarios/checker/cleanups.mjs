@@ -1,7 +1,7 @@
 // G1 and G3 for cleanups: each one that is due is submitted exactly once, and no other is submitted.
 
 import { DAY_MS, DEFAULT_DEADLINE_DAYS, DEFERS, enclosing, isInStep, isOpen, PLANNED } from "../lib/scenario.mjs";
-import { isPlainRequest, isUnsuccessful, overdue, PATIENCE_MS, violation } from "./history.mjs";
+import { isPlainRequest, isUnsuccessful, overdue, PARALLEL, PATIENCE_MS, violation } from "./history.mjs";
 import { isLifeOf } from "./restarts.mjs";
 
 /**
@@ -70,11 +70,11 @@ function registrationsOf(history, op, task, known) {
 
 /** Each run of a step may create a resource of its own, and defer a cleanup whose input names that resource. */
 function resourcesOf(history, op, task) {
-  const step = op.reference && enclosing(op).findLast(({ kind }) => kind === "group");
-  if (!step) return 1;
+  if (!op.reference || op.kind !== "defer" || !isInStep(op)) return 1;
   const lineage = history.sinceStart(task.id);
-  const runs = history.all("effect").filter((effect) => effect.op === step.id && lineage.includes(effect.task));
-  return Math.max(runs.length, 1);
+  const runs = history.all("begun").filter((line) => line.op === op.id && lineage.includes(line.task));
+  const inputs = new Set(runs.map((line) => (op.reference === "release" ? line.release : line)));
+  return Math.max(inputs.size, 1);
 }
 
 export function* submissions(history) {
@@ -104,7 +104,7 @@ export function* submissions(history) {
         if (count === 0 && due && op.undo && task.status === "completed")
           yield overdue("G22 the undo of a completed child was not submitted", snapshot, op.id);
         else if (count === 0 && due) yield found(`${lost} that was due was not submitted`);
-        if (count === 1 && countMax === 0) yield found(`${surplus} was submitted that was not due`);
+        if (count > 0 && countMax === 0) yield found(`${surplus} was submitted that was not due`);
       }
     }
   }
@@ -142,11 +142,17 @@ export function* runs(history) {
   const placeOf = ({ op }) => history.operations.indexOf(history.operation(op));
   const isRepeated = ({ of }) => formerLivesOf(history, of).length > 0;
   const isSequential = ({ op }) => !history.operation(op).around.some(({ kind }) => kind === "all");
+  // The places of the operations in several tasks give their order only if all ran one after another, in every release.
+  const isReordered = history.operations.some(({ change }) => change);
+  const isInLine = (cleanup) =>
+    !isRepeated(cleanup) &&
+    !history.operation(cleanup.op).around.some(({ kind }) => PARALLEL.has(kind) || kind === "start");
+  const areOrdered = (one, other) => one.of === other.of || (!isReordered && isInLine(one) && isInLine(other));
   for (const cleanup of cleanups) {
     if (expiredWithoutWorker(history, cleanup)) continue;
     const [report, task] = [reportOf(cleanup), history.tasks.get(cleanup.of)];
     const { undo, cleanupFault } = history.operation(cleanup.op);
-    const isOfSameEnd = (other) => other.of === cleanup.of && other.after === cleanup.after;
+    const isOfSameEnd = (other) => other.after === cleanup.after && areOrdered(cleanup, other);
     const later = cleanups.filter((other) => isOfSameEnd(other) && placeOf(other) > placeOf(cleanup));
     if (
       isSequential(cleanup) &&

@@ -145,7 +145,8 @@ export class History {
     const isBelow = ({ id }) => this.ancestry(id).some((above) => this.lineage(of).includes(above));
     const hasKey = ({ id }) => effects.some(({ task }) => this.lineage(id).includes(task));
     const children = [...this.tasks.values()].filter((task) => task.handler === handler && isBelow(task));
-    return children.filter(hasKey).findLast(({ status }) => status === "completed")?.id;
+    const registrants = children.filter(hasKey);
+    return (registrants.findLast(({ status }) => status === "completed") ?? registrants.at(-1))?.id;
   }
 
   /** An erased task's cleanup loses its input once it has completed, so only its worker's lines still name its operation. */
