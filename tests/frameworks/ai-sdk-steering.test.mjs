@@ -222,6 +222,7 @@ test("a direct model call fails a task whose budget limits tokens or cost, befor
     ["hook", { tokens: 99 }, ["usage_missing", 0]],
     ["tool", { requests: 9 }, ["completed", 2]],
     ["reported", { tokens: 99 }, ["completed", 2]],
+    ["reported", { cost: 1 }, ["usage_missing", 1]],
   ]) {
     requestCount = 0;
     const ending = await comparison.server.run("uncounted", text, { budget, answers: () => true }).then(
@@ -304,6 +305,55 @@ test("usage that a budget limits must be reported, or the task fails before its 
       ({ code }) => code,
     );
     assert.deepEqual([ending, requestCount], expected, text);
+  }
+});
+
+test("a budget for the cost fails a task that has no cost function, and other budgets do not", async (t) => {
+  const { server } = comparison;
+  const model = scriptedModel(({ results }) => (results.length > 0 ? say("Done.") : call("look")));
+  const tools = { look: { inputSchema: z.object({}), execute: () => "looked" } };
+  server.serve(new Worker().task("free", (task) => run(task, { model, tools, stopWhen: isStepCount(5) })));
+  const failure = { code: "usage_missing", message: /`cost` option/ };
+  await assert.rejects(server.run("free", "go", { budget: { cost: 1 } }), failure);
+
+  const match = { capability: "free", org: "a" };
+  await server.client.rule("capped", { match, use: { cost: 1 }, every: "day", then: "fail" });
+  t.after(() => server.client.deleteRule("capped"));
+  await assert.rejects(server.run("free", "go", { tags: { org: "a" } }), failure);
+  const { warnings } = await server.run("free", "go", { tags: { org: "b" }, budget: { tokens: 99 } });
+  assert.deepEqual(warnings, []);
+});
+
+test("only a report of the missing kind exempts a task, also in a replay", async () => {
+  const silence = { ...finish("tool-calls")[0], usage: { inputTokens: {}, outputTokens: {} } };
+  async function handler(task) {
+    const [usage, meter, way] = task.text.split(" ");
+    const model = scriptedModel(({ results }) => {
+      if (results.length > 0) return say("Done.");
+      const calls = way === "replayed" ? [...call("look"), ...call("pay")] : call("look");
+      return usage === "silent" ? ReadableStream.from([...calls, silence]) : calls;
+    });
+    const look = { inputSchema: z.object({}), execute: () => task.use({ [meter]: 1 }) };
+    const pay = { inputSchema: z.object({}), needsApproval: true, execute: () => "paid" };
+    await run(task, { model, tools: { look, pay }, stopWhen: isStepCount(5) });
+    return task.attempt;
+  }
+  comparison.server.serve(new Worker().task("kinds", handler));
+
+  for (const [text, budget, isExempt] of [
+    ["silent searches", { tokens: 99 }, false],
+    ["silent cost", { tokens: 99 }, false],
+    ["silent tokens", { tokens: 99 }, true],
+    ["unpriced tokens", { cost: 9 }, false],
+    ["unpriced cost", { cost: 9 }, true],
+  ]) {
+    for (const [way, attempt] of Object.entries({ directly: 1, replayed: 2 })) {
+      const ending = await comparison.server.run("kinds", `${text} ${way}`, { budget, answers: () => true }).then(
+        ({ result }) => result,
+        ({ code }) => code,
+      );
+      assert.equal(ending, isExempt ? attempt : "usage_missing", `${text} ${way}`);
+    }
   }
 });
 

@@ -102,6 +102,7 @@ def check_uncounted_agent(comparison, run_agent, run_directly):
     assert send(comparison, handler, "go", budget={"requests": 9}) == ("completed", 3, missing)
     assert send(comparison, handler, "go") == ("completed", 3, missing)
     assert send(comparison, handler, "reported", budget={"tokens": 1000}) == ("completed", 3, set())
+    assert send(comparison, handler, "reported", budget={"cost": 1})[:2] == ("usage_missing", 1)
     assert send(comparison, handler, "replayed", budget={"tokens": 1000}) == ("usage_missing", 1, missing)
     assert attempts == {1, 2}
 
@@ -135,6 +136,52 @@ def check_unknown_cost(comparison, run_agent):
     assert send(comparison, handler, "go", budget={"cost": 1})[:2] == ("usage_missing", 1)
     assert send(comparison, handler, "go", budget={"tokens": 1000})[:2] == ("completed", 3)
     assert send(comparison, handler, "go") == ("completed", 3, set())
+
+
+def check_no_cost_function(comparison, run_agent):
+    def handler(world, task):
+        return run_agent(world, task, look)
+
+    assert send(comparison, handler, "go", budget={"cost": 1}) == ("usage_missing", 1, set())
+    client = comparison.server.client
+    assert "`cost` option" in client.tasks(status="failed")[0]["error"]["message"]
+
+    client.rule(
+        "capped", match={"capability": "agent", "org": "a"}, use={"cost": 1}, every="day", then="fail"
+    )
+    try:
+        assert send(comparison, handler, "go", tags={"org": "a"})[:2] == ("usage_missing", 1)
+        ending = send(comparison, handler, "go", tags={"org": "b"}, budget={"tokens": 1000})
+        assert ending == ("completed", 3, set())
+    finally:
+        client.delete_rule("capped")
+
+
+def check_kind_of_report(comparison, run_agent):
+    """A step between two runs reports a meter. After a question, a replay skips the step and the first run."""
+    attempts = set()
+
+    async def handler(world, task):
+        _, meter, way = task.text.split()
+        attempts.add(task.attempt)
+        world.pattern.script = lambda _: say("Done.")
+        await run_agent(world, task, look, name="first")
+        await task.step("report", lambda: task.use(**{meter: 1}))
+        if way == "replayed":
+            await task.approve("Go on?")
+        await run_agent(world, task, look, name="second")
+
+    for model, meter, budget, expected in [
+        ("silent", "searches", {"tokens": 1000}, ("usage_missing", 1)),
+        ("silent", "cost", {"tokens": 1000}, ("usage_missing", 1)),
+        ("silent", "tokens", {"tokens": 1000}, ("completed", 2)),
+        ("unpriced", "tokens", {"cost": 9}, ("usage_missing", 1)),
+        ("unpriced", "cost", {"cost": 9}, ("completed", 2)),
+    ]:
+        for way in ("directly", "replayed"):
+            text = f"{model} {meter} {way}"
+            assert send(comparison, handler, text, budget=budget)[:2] == expected, text
+    assert attempts == {1, 2}
 
 
 def log_of(comparison, outcome):
@@ -176,5 +223,7 @@ BUDGET_CHECKS = [
     check_missing_usage,
     check_missing_usage_before_a_replay,
     check_unknown_cost,
+    check_no_cost_function,
+    check_kind_of_report,
     check_renamed_agent,
 ]

@@ -5,12 +5,11 @@
 import { AsyncLocalStorage } from "node:async_hooks";
 import * as ai from "ai";
 import type { Attempt } from "../worker/attempt/attempt.js";
-import { ownReportCount, use } from "../worker/operations/usage.js";
-import { noteUncounted, recordOwnReport, UNCOUNTED_RUNS } from "./uncounted-usage.js";
+import { kindsOf, noteMissing, storeMarks } from "./uncounted-usage.js";
 
 interface CallWatch {
   attempt: Attempt;
-  /** How often the application had reported usage when the watch began. */
+  /** The length of `attempt.ownReports` when the watch began. */
   reportCount: number;
   /** The calls that are neither the adapter's own nor reported yet. */
   directCallCount: number;
@@ -33,8 +32,9 @@ export async function watchingDirectCalls<Result>(
   // A telemetry integration is the AI SDK's hook for all calls of a process.
   if (!isRegistered && "registerTelemetry" in ai) ai.registerTelemetry({ onStart: noteCall });
   isRegistered = true;
+  attempt.afterOwnReport = storeMarks;
 
-  const watch: CallWatch = { attempt, reportCount: ownReportCount(attempt), directCallCount: -ownCallCount };
+  const watch: CallWatch = { attempt, reportCount: attempt.ownReports.length, directCallCount: -ownCallCount };
   try {
     return await currentWatch.run(watch, work);
   } finally {
@@ -44,14 +44,11 @@ export async function watchingDirectCalls<Result>(
 
 /** Call this before a model request too, because a hook such as `prepareStep` may have called the AI SDK. */
 export async function reportDirectCalls(watch = currentWatch.getStore()): Promise<void> {
-  if (!watch || watch.attempt.hasEnded) return;
-  await recordOwnReport(watch.attempt);
-
-  if (watch.directCallCount <= 0) return;
-  const { attempt, reportCount, directCallCount } = watch;
+  if (!watch || watch.attempt.hasEnded || watch.directCallCount <= 0) return;
+  const { attempt, reportCount } = watch;
   watch.directCallCount = 0;
-  if (ownReportCount(attempt) > reportCount) return;
 
-  noteUncounted(attempt, "a direct call of the AI SDK", "tokens", "cost");
-  if (attempt.hasBudget) await use(attempt, { [UNCOUNTED_RUNS]: directCallCount });
+  const isReported = kindsOf(attempt.ownReports.slice(reportCount)).size > 0;
+  if (!isReported) attempt.warn("usage_missing", "a direct call of the AI SDK");
+  await noteMissing(attempt, "tokens", "cost");
 }

@@ -5,7 +5,7 @@ import { Fatal } from "../worker/errors.js";
 import { use } from "../worker/operations/usage.js";
 import type { AgentRun } from "./run.js";
 import type { BilledUsage, ReportedUsage } from "./reported-usage.js";
-import { noteUncounted } from "./uncounted-usage.js";
+import { noteMissing } from "./uncounted-usage.js";
 
 /**
  * A function that receives the model name and the token usage, and returns the cost of the request. If it returns
@@ -17,7 +17,9 @@ export type Cost = (model: string, usage: BilledUsage) => Amount | null | undefi
 export async function reportUsage(run: AgentRun, model: string, reported: ReportedUsage): Promise<void> {
   const usage = reported.billed();
   if (!usage.inputTokens && !usage.outputTokens) {
-    return reported.isFinal ? noteUncounted(run.attempt, model, "tokens", "cost") : undefined;
+    if (!reported.isFinal) return;
+    run.attempt.warn("usage_missing", model);
+    return noteMissing(run.attempt, "tokens", "cost");
   }
 
   const counts = {
@@ -40,8 +42,10 @@ export async function reportUsage(run: AgentRun, model: string, reported: Report
     return run.attempt.failWith(new Fatal(`the \`cost\` function failed for the model "${model}": ${String(error)}`));
   }
 
-  if (run.cost && cost === undefined && run.attempt.hasBudget) noteUncounted(run.attempt, model, "cost");
-  await use(run.attempt, cost === undefined ? tokens : { ...tokens, cost });
+  if (cost !== undefined) return use(run.attempt, { ...tokens, cost });
+  if (run.cost && run.attempt.hasBudget) run.attempt.warn("usage_missing", model);
+  await use(run.attempt, tokens);
+  await noteMissing(run.attempt, "cost");
 }
 
 function checkedCost(amount: Amount | null | undefined): Amount | undefined {

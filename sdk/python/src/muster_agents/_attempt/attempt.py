@@ -145,8 +145,10 @@ class Attempt:
         self.has_steered_agent = False
         # Whether the task's end user was chosen by another owner's agent that `takes_work_from` does not list.
         self.has_untrusted_user: bool = claim.get("has_untrusted_user", False)
-        # How often the application has reported an amount with `task.use`.
-        self.own_usage_report_count = 0
+        # The meters to which the application has added with `task.use`, once for each call.
+        self.own_reports: list[str] = []
+        # What an adapter does after each such call.
+        self.after_own_report: Callable[[Attempt], Awaitable[object]] | None = None
         # The values that this turn of a conversation saves for later turns, by name.
         self.states: dict[str, Any] = {}
 

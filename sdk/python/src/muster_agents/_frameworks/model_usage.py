@@ -20,7 +20,7 @@ from .._shared.options import Amount
 from .failures import fail_task, fatal_error
 from .response_parts import TRUNCATION_REASONS
 from .uncounted_runs import report_uncounted_runs
-from .uncounted_usage import fail_if_budget_is_blind, note_uncounted
+from .uncounted_usage import fail_if_budget_is_blind, note_missing, store_marks
 
 # The names that OpenAI-compatible servers use for these counts.
 CACHED_FIELDS = ("cached_tokens", "prompt_cache_hit_tokens", "cache_read_input_tokens")
@@ -86,10 +86,15 @@ class ModelMeter:
                     Fatal(f"the `cost` function failed for the model {model!r}: {error!r}")
                 )
                 return
+            if amounts["cost"] is None:
+                note_missing(self.attempt, "cost")
         await meters.count_usage(self.attempt, amounts)
+        await store_marks(self.attempt)
 
     def note_missing_usage(self, model: str | None) -> None:
-        note_uncounted(self.attempt, model, "tokens", "cost")
+        """Call `report` afterwards."""
+        self.attempt.warn("usage_missing", model)
+        note_missing(self.attempt, "tokens", "cost")
 
     def check_finish_reason(self, reason: str | None) -> None:
         """Call this for a response that the application receives as if it were complete. Any thread may call it."""
@@ -116,7 +121,7 @@ class ModelMeter:
 
         amount = self.cost(model, usage)
         if amount is None and self.attempt.has_budget:
-            note_uncounted(self.attempt, model, "cost")
+            self.attempt.warn("usage_missing", model)
         if amount is not None and not 0 <= float(str(amount)) < math.inf:
             raise ValueError(f"{amount!r} is not a valid amount: return a finite number that is 0 or more")
         return amount
@@ -134,6 +139,7 @@ def metering(attempt: Attempt, cost: Cost | None, accepts_truncated: bool | None
     if accepts_truncated is None:
         accepts_truncated = outer.accepts_truncated
     meter = ModelMeter(attempt, cost or outer.cost, accepts_truncated)
+    attempt.after_own_report = store_marks
     token = current_meter.set(meter)
     try:
         yield meter

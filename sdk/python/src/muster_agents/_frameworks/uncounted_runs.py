@@ -9,14 +9,13 @@ from contextvars import ContextVar
 from dataclasses import dataclass, field
 
 from .._attempt.attempt import Attempt
-from .._operations.meters import count_usage
-from .uncounted_usage import UNCOUNTED_RUNS, note_uncounted, record_own_report
+from .uncounted_usage import kinds_of, note_missing, store_marks
 
 
 @dataclass
 class _Watch:
     attempt: Attempt
-    # How often the application had reported usage when the watch began.
+    # The length of `attempt.own_reports` when the watch began.
     report_count: int
     agents: list[str] = field(default_factory=list)
 
@@ -26,8 +25,8 @@ _current_watch: ContextVar[_Watch | None] = ContextVar("muster_uncounted_runs", 
 
 @asynccontextmanager
 async def watching_uncounted_runs(attempt: Attempt) -> AsyncIterator[None]:
-    """Reports the agents that the enclosed code has noted, unless that code has reported usage itself."""
-    watch = _Watch(attempt, attempt.own_usage_report_count)
+    """Reports the agents that the enclosed code has noted. They cause no warning if it has reported their usage."""
+    watch = _Watch(attempt, len(attempt.own_reports))
     token = _current_watch.set(watch)
     try:
         yield
@@ -52,15 +51,12 @@ async def report_uncounted_runs() -> None:
 
 async def _report(watch: _Watch) -> None:
     attempt = watch.attempt
-    if attempt.has_ended:
-        return
-    await record_own_report(attempt)
-
     agents, watch.agents = watch.agents, []
-    if not agents or attempt.own_usage_report_count > watch.report_count:
+    if not agents or attempt.has_ended:
         return
 
-    for agent in agents:
-        note_uncounted(attempt, agent, "tokens", "cost")
-    if attempt.has_budget:
-        await count_usage(attempt, {UNCOUNTED_RUNS: len(agents)})
+    if not kinds_of(attempt.own_reports[watch.report_count :]):
+        for agent in agents:
+            attempt.warn("usage_missing", agent)
+    note_missing(attempt, "tokens", "cost")
+    await store_marks(attempt)

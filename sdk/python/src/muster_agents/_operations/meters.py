@@ -88,11 +88,12 @@ def _warn_of_missing_amounts(attempt: Attempt, amounts: Mapping[str, Amount | No
 
 
 async def use(attempt: Attempt, amounts: Mapping[str, Amount | None]) -> None:
-    if any(amounts.values()):
-        attempt.own_usage_report_count += 1
+    attempt.own_reports += [meter for meter, amount in amounts.items() if amount]
     _warn_of_missing_amounts(attempt, amounts)
     if report := _report_unless_replayed(attempt, _current_scope(attempt), amounts, is_acquiring=False):
         await _send_report(attempt, report)
+    if attempt.after_own_report:
+        await attempt.after_own_report(attempt)
 
 
 async def acquire(attempt: Attempt, amounts: Mapping[str, Amount | None]) -> None:

@@ -109,6 +109,10 @@ export class Attempt {
   readonly keySeed: string;
   hasEarlierOutput = false;
   hasBudget = false;
+  /** The meters to which the application has added with `task.use`, once for each call. */
+  readonly ownReports: string[] = [];
+  /** What an adapter does after each such call. */
+  afterOwnReport?: (attempt: Attempt) => Promise<unknown>;
   /** True if a different worker ran the task's previous attempt, or the conversation's previous turn. */
   readonly hasMoved: boolean;
   /**

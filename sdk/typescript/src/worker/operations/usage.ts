@@ -48,15 +48,11 @@ export async function use(attempt: Attempt, amounts: UsedAmounts): Promise<void>
   if (report) attempt.isBudgetSpent = (await attempt.reportUsage(report)).is_spent;
 }
 
-const ownReportCounts = new WeakMap<Attempt, number>();
-
-/** Returns how often the application has reported an amount with `task.use`. */
-export const ownReportCount = (attempt: Attempt): number => ownReportCounts.get(attempt) ?? 0;
-
 /** Implements `task.use`. An adapter calls `use` instead, so that it can tell the application's reports from its own. */
 export async function useFromApplication(attempt: Attempt, amounts: UsedAmounts): Promise<void> {
-  if (Object.values(amounts).some(Boolean)) ownReportCounts.set(attempt, ownReportCount(attempt) + 1);
+  attempt.ownReports.push(...Object.keys(amounts).filter((meter) => amounts[meter]));
   await use(attempt, amounts);
+  await attempt.afterOwnReport?.(attempt);
 }
 
 export async function acquire(attempt: Attempt, amounts: UsedAmounts): Promise<void> {
