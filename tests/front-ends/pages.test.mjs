@@ -232,6 +232,72 @@ describe("assistant-ui", () => {
     assert.equal(await chat.page.evaluate("sessionStorage.located"), "1");
   });
 
+  /** Starts a tool that does not return yet, and then opens the thread in a second tab. */
+  async function openTwoTabs(t, isOtherDevice = false) {
+    const first = await openPage(t);
+    await first.page.evaluate("void ({ promise: locating, resolve: finishLocating } = Promise.withResolvers())");
+    await first.send("where");
+    await becomes(() => runsIn(first.page), "1");
+
+    const context = isOtherDevice ? await browser.newContext() : first.page.context();
+    await context.addCookies(await first.page.context().cookies());
+    const page = await context.newPage();
+    t.after(() => (isOtherDevice ? context : page).close());
+    const waits = page.waitForResponse(/\/api\/v1\/tasks\//);
+    await page.goto(first.page.url());
+    assert.ok((await waits).ok());
+    assert.equal(await runsIn(page), undefined);
+    return [first, { ...assistantUi(page), page }];
+  }
+  const runsIn = (page) => page.evaluate("sessionStorage.located");
+  const showsAnswer = (chat) => becomes(() => chat.idle().then(chat.texts), ["where", "You are in Lisbon."]);
+
+  for (const other of ["tab", "device"]) {
+    test(`a second ${other} does not run the page's tool, and shows the answer`, async (t) => {
+      const [first, second] = await openTwoTabs(t, other === "device");
+      await first.page.evaluate("finishLocating()");
+      await worker.goOn();
+      await Promise.all([showsAnswer(first), showsAnswer(second)]);
+      assert.deepEqual([await runsIn(first.page), await runsIn(second.page)], ["1", undefined]);
+    });
+  }
+
+  const DEPARTURES = {
+    "is closed": (chat) => chat.page.close(),
+    "is reloaded": (chat) => chat.page.reload(),
+    "leaves the thread": (chat) => chat.click("New thread"),
+  };
+  for (const [departure, depart] of Object.entries(DEPARTURES)) {
+    test(`a second tab takes over the page's tool if the first ${departure}`, async (t) => {
+      const [first, second] = await openTwoTabs(t);
+      await depart(first);
+      await worker.goOn();
+      await showsAnswer(second);
+      assert.equal(await runsIn(second.page), "1");
+    });
+  }
+
+  test("a second tab does not run the page's tool of a cancelled turn", async (t) => {
+    const [first, second] = await openTwoTabs(t);
+    const [{ id }] = await first.turns();
+    await server.ok("POST", `/api/v1/tasks/${id}/cancel`, { key: fleet.client.key, body: {} });
+    await second.idle();
+    await second.send("hello");
+    await becomes(async () => (await second.texts()).at(-1), "Answer 1 to where, hello");
+    assert.equal(await runsIn(second.page), undefined);
+  });
+
+  test("the only tab runs its tool again if it is reloaded before the result", async (t) => {
+    const chat = await openPage(t);
+    await chat.page.evaluate("void (locating = new Promise(() => {}))");
+    await chat.send("where");
+    await becomes(() => runsIn(chat.page), "1");
+    await chat.page.reload();
+    await worker.goOn();
+    await showsAnswer(chat);
+    assert.equal(await runsIn(chat.page), "2");
+  });
+
   test("an approval that comes after the turn's end is reported", async (t) => {
     const chat = await openPage(t);
     await chat.send("refund");

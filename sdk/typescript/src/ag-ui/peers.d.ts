@@ -40,6 +40,7 @@ declare module "@assistant-ui/react-ag-ui" {
     thread: {
       export(): ExportedThread;
       import(exported: ExportedThread): void;
+      getModelContext(): { tools?: Record<string, { execute?: unknown }> };
       getState(): { isRunning: boolean };
       subscribe(onChange: () => void): () => void;
       reset(): void;

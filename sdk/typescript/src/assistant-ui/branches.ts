@@ -11,7 +11,7 @@ import { InvalidRequest } from "../client/errors.js";
  * Extracts the task id from the id of an assistant message. Muster's AG-UI endpoint builds such ids as
  * `<task id>-<number>`.
  */
-const TASK_ID = /^[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}(?=-\d+$)/;
+export const TASK_ID = /^[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}(?=-\d+$)/;
 
 export interface TreeNode {
   parentId: string | null;

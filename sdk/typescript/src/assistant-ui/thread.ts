@@ -14,6 +14,7 @@ import { asError } from "../react/live.js";
 import { answerIgnored, type PendingRequest } from "../react/responses.js";
 import { withRetries, type UserClient } from "../react/user-client.js";
 import { Branches } from "./branches.js";
+import { ClientTools } from "./client-tools.js";
 import { DataParts } from "./data-parts.js";
 
 /**
@@ -36,6 +37,7 @@ export class Thread {
   readonly #target: string;
   readonly #id: string;
   readonly #dataParts = new DataParts();
+  readonly #clientTools: ClientTools;
   #page: Page | undefined;
   #unsubscribe: (() => void) | undefined;
   /**
@@ -49,6 +51,7 @@ export class Thread {
     this.#client = client;
     this.#target = target;
     this.#id = id;
+    this.#clientTools = new ClientTools(client, target, id);
     this.agent = new HttpAgent({ url: client.url, threadId: id, fetch: (_, init) => this.#fetch(init) });
   }
 
@@ -66,6 +69,7 @@ export class Thread {
     this.#page = undefined;
     this.#unsubscribe?.();
     this.agent.abortRun();
+    this.#clientTools.release();
   }
 
   /**
@@ -120,7 +124,8 @@ export class Thread {
 
   /**
    * Yields the run's events. If the connection breaks, the whole thread is reloaded. Simply reconnecting would show the
-   * text twice, because assistant-ui would append the repeated text to what it has.
+   * text twice, because assistant-ui would append the repeated text to what it has. The thread is also reloaded
+   * if another page has run the client-side tools.
    */
   async *#follow(request: PendingRequest, signal: AbortSignal): AsyncGenerator<RunEvent, void> {
     const opened = performance.now();
@@ -128,6 +133,7 @@ export class Thread {
       for await (const event of eventsOf(request, signal)) {
         this.#dataParts.read(event);
         if (event.type === "CUSTOM" && event.name === "answer_ignored") this.#page?.report(answerIgnored());
+        if (!(await this.#mayDeliver(event, signal))) return this.#reload(signal);
         yield event;
       }
       this.#disconnects = 0;
@@ -136,11 +142,26 @@ export class Thread {
       if (!(error instanceof Unavailable) || this.#disconnects > DISCONNECTS_MAX) throw error;
       await backOff(this.#disconnects);
       await requestConversation(this.#client, this.#id, "GET");
-      signal.throwIfAborted();
-      this.#page?.runtime.thread.reset();
-      this.#page?.runtime.thread.resumeRun({ parentId: null });
-      signal.throwIfAborted();
+      this.#reload(signal);
     }
+  }
+
+  /**
+   * Holds back an event that would make assistant-ui run tools. One claim covers all of them, because assistant-ui
+   * sends their results together. A tool without `execute` needs no claim, so that the user can answer it on any page.
+   */
+  async #mayDeliver(event: RunEvent, signal: AbortSignal): Promise<boolean> {
+    const calls = this.#clientTools.read(event);
+    const call = calls.find(({ name }) => this.#page?.runtime.thread.getModelContext().tools?.[name]?.execute);
+    return !call || this.#clientTools.claim(call, signal);
+  }
+
+  /** Replaces the run that has this signal with one that loads the thread. */
+  #reload(signal: AbortSignal): void {
+    signal.throwIfAborted();
+    this.#page?.runtime.thread.reset();
+    this.#page?.runtime.thread.resumeRun({ parentId: null });
+    signal.throwIfAborted();
   }
 
   #enqueue<Result>(request: () => Promise<Result>): Promise<Result> {

@@ -33,6 +33,12 @@ export function enterTurn(chatId: string, turnId: string): void {
   turns.set(chatId, { turnId, ended: new AbortController(), isHeld: new Map() });
 }
 
+/** Gives up this tab's locks and lease for the chat's turn. @internal */
+export function leaveTurn(chatId: string): void {
+  turns.get(chatId)?.ended.abort();
+  turns.delete(chatId);
+}
+
 /** Returns the chat's newest turn, with a signal that aborts when the next turn starts. @internal */
 export function currentTurn(chatId: string): { turnId: string; signal: AbortSignal } | undefined {
   const turn = turns.get(chatId);
