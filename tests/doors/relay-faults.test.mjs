@@ -295,6 +295,16 @@ test("a task with a budget has a warning if an agent server reports no usage, in
   }
 });
 
+test("a task with a budget fails if a model server reports no usage", async () => {
+  const server = await recording(world.open, (response) =>
+    response.end(sse(delta({ content: "a" }), delta({}, "stop"), "[DONE]")),
+  );
+  const { fleet } = await behind("openai", server);
+  await fleet.reaches(await fleet.give({ input: "hi" }), "completed");
+  const { error } = await fleet.reaches(await fleet.give({ input: "hi", budget: { tokens: 100 } }), "failed");
+  assert.equal(error.type, "usage_missing");
+});
+
 test("the turn after a failed one has a warning if the relay shortens the history", async () => {
   const usage = { choices: [], usage: { prompt_tokens: 1, completion_tokens: 1 } };
   const server = await recording(world.open, (response, { body }) => {

@@ -497,6 +497,10 @@ impl RelayAttempt {
         let (outcome, has_usage) = tokio::try_join!(reading, writing)?;
 
         if is_model_server && !has_usage {
+            // A budget that counts nothing would let every later task spend too.
+            if self.claim.has_budget() && !matches!(outcome, RelayOutcome::Failed(_)) {
+                return Err(RelayWarning::usage_missing().into_failure());
+            }
             self.warn(RelayWarning::usage_missing()).await?;
         }
         let is_retried = matches!(&outcome, RelayOutcome::Failed(failure) if failure.retry);
