@@ -381,6 +381,33 @@ export const HOLD_CASES = {
     assert.equal(records.filter(({ kind }) => kind === "question").length, 1);
   },
 
+  async "an answer outlasts a deploy whose code asks another question first"(projects) {
+    const project = await projects.fresh();
+    const old = await project.worker(ONE_SLOT);
+    const task = await project.submit([
+      ["byRelease", [], [["approve", "New?", "new"]]],
+      ["approve", "Old?", "old"],
+    ]);
+    await project.parked(task);
+    await old.kill("SIGTERM");
+    await answer(task, true);
+
+    await project.worker(NEW_RELEASE);
+    await until("it asks the new question", async () => (await questionOf(task)).prompt === "New?");
+    await project.parked(task);
+    await answer(task, true);
+    assert.equal((await task.result()).at(-1), true);
+  },
+
+  async "a question that a deploy has removed is withdrawn although a later step fails"(projects) {
+    const project = await projects.fresh();
+    const question = ["byRelease", [["approve", "Old?", "old"]], []];
+    const failing = step("ship", ["retry", 3_600_000]);
+    const [task] = await parkedBeforeDeploy(project, [[["all", [question], [WAIT]], failing]]);
+    await project.worker(NEW_RELEASE);
+    await until("the question is withdrawn", async () => (await task.questions()).length === 0);
+  },
+
   async "a parallel step with another id holds its task before it runs again"(projects) {
     const project = await projects.fresh();
     const charge = (id) => [["stepWith", { name: "charge", id }, [["note", "charge"]]]];

@@ -654,17 +654,28 @@ class Replay:
             if "child" in record and record["status"] == "waiting" and not is_detached:
                 self.records.put(record["key"], {"status": "withdrawn", "ended_ms": self.now()})
 
+    def withdraw_missed_questions(self, is_answered: Callable[[str], object]) -> None:
+        """Withdraws the open questions that the handler or a waiting step has passed over for a new operation.
+
+        Call this before the task is parked or fails. An answered question stays, because other code may return to it.
+        """
+        for outer in {self.root, *(outer for scope in self._waiting for outer in scope.path)}:
+            for record in self.skipped_records(outer) if outer.has_new_operation else ():
+                if (
+                    "question" in record
+                    and record["status"] == "waiting"
+                    and not is_answered(record["question"])
+                ):
+                    self.records.put(record["key"], {"status": "withdrawn", "ended_ms": self.now()})
+
     def check_waits(self) -> None:
         """Call this before the task is parked.
 
-        A scope that waits at a new operation gets no further in any replay, until that wait is over. So a recorded
-        question that the scope has not reached is withdrawn, and the scope's output mark is settled now.
+        A scope that waits at a new operation gets no further in any replay, until that wait is over. So the scope's
+        output mark is settled now.
         """
         for outer in {outer for scope in self._waiting for outer in scope.path}:
             outer.check_effects()
-            for record in self.skipped_records(outer) if outer.has_new_operation else ():
-                if "question" in record and record["status"] == "waiting":
-                    self.records.put(record["key"], {"status": "withdrawn", "ended_ms": self.now()})
 
         for scope, wait in self._waiting.items():
             if not scope.is_restored and not wait.is_backoff:

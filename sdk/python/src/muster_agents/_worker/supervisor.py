@@ -325,6 +325,7 @@ async def _flush(attempt: Attempt) -> None:
 def _prepare_parking(attempt: Attempt, waits: list[Wait]) -> FrameFields:
     """Returns the request that parks the task. The attempt may end instead."""
     attempt.replay.check_waits()
+    attempt.replay.withdraw_missed_questions(attempt.outcomes.answer)
     tasks = [child for wait in waits for child in wait.children]
     unanswered = [wait.question for wait in waits if wait.question]
     events = {wait.event: attempt.event_queues.known_number(wait.event) for wait in waits if wait.event}
@@ -396,6 +397,7 @@ async def _fail(attempt: Attempt, error: BaseException) -> None:
     if is_mismatch(error):
         raise error
 
+    attempt.replay.withdraw_missed_questions(attempt.outcomes.answer)
     skipped = attempt.replay.recorded_path_of(attempt.replay.root).skipped_effects()
     blame = attempt.replay.failures.prepare_retry(error, attempt.replay.root)
     failed = blame.failed[0] if blame.failed else Record()

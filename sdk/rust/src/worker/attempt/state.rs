@@ -317,6 +317,11 @@ impl AttemptState {
         }
     }
 
+    pub fn withdraw_missed_questions(&mut self) {
+        let is_answered = |id: &str| self.outcomes.is_known(&format!("question:{id}"));
+        self.replay.withdraw_missed_questions(is_answered);
+    }
+
     pub fn child_ended(&mut self, child: &ChildTask) {
         let outcome = WaitOutcome::ChildEnded(child.clone());
         if self.announce(format!("child:{}", child.id), outcome, &child.completed_at) {

@@ -275,6 +275,9 @@ impl Supervisor<'_> {
     async fn prepare_retry(&self, error: &Error) -> Result<Blame> {
         let attempt = self.attempt;
         before_failing(attempt, ROOT, error)?;
+        if !is_mismatch(error) {
+            attempt.change(AttemptState::withdraw_missed_questions);
+        }
         let (blame, is_exhausted) = attempt.change(|AttemptState { replay, .. }| {
             let blame = replay.prepare_retry(error, ROOT);
             let first = blame.failed.first().and_then(|key| replay.records.get(key));
@@ -379,6 +382,7 @@ impl Supervisor<'_> {
 
         let checked = state.replay.check_waits();
         checked.inspect_err(|_| attempt.stop(StopReason::Lost))?;
+        state.withdraw_missed_questions();
         let mut release = parking_request(state, attempt.number());
         if !self.must_keep(state) {
             let waits = state.replay.waits();

@@ -203,6 +203,7 @@ function isIdle(attempt: Attempt): boolean {
 /** Parks the task without dropping its handler. The function may return early, so the caller must look again. */
 async function waitInsideStep(attempt: Attempt): Promise<void> {
   attempt.replay.checkWaits();
+  attempt.replay.withdrawMissedQuestions(attempt.outcomes);
   if (!attempt.transport.canKeep) {
     if (attempt.replay.records.hasPending) await attempt.flush();
     else await attempt.keeping.waitInSlot();
@@ -218,6 +219,7 @@ async function waitInsideStep(attempt: Attempt): Promise<void> {
 function prepareToDrop(attempt: Attempt): Fields {
   const { replay } = attempt;
   replay.checkWaits();
+  replay.withdrawMissedQuestions(attempt.outcomes);
   const request = parkingRequest(attempt);
   return replay.written.isOutdated ? { ...request, sleep_ms: 0 } : request;
 }
@@ -373,6 +375,7 @@ async function fail(attempt: Attempt, error: unknown): Promise<void> {
   if (isMismatch(error)) throw error;
 
   const { replay } = attempt;
+  replay.withdrawMissedQuestions(attempt.outcomes);
   const { hasSkippedEffects } = replay.pathOf(replay.root);
   // Mark the failed operations, so that the next try runs them again. `failed[0]` is the operation that threw `error`,
   // if any. Its `exhausted` flag means that another try is pointless, for example because the step has used all its

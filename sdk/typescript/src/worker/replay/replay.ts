@@ -658,16 +658,23 @@ export class Replay {
   }
 
   /**
-   * Call this before the task is parked. A scope that waits at a new operation gets no further in any replay, until
-   * that wait is over. So a recorded question that the scope has not reached is withdrawn, and its mark is settled now.
+   * Withdraws the open questions that the handler or a waiting step has passed over for a new operation. Call this before
+   * the task is parked or fails. An answered question stays, because other code may return to it.
    */
-  checkWaits(): void {
-    for (const outer of new Set([...this.#waiting].flatMap(({ path }) => path))) {
-      this.#checkEffects(outer);
+  withdrawMissedQuestions(outcomes: { answer(id: string): unknown }): void {
+    for (const outer of new Set([this.root, ...[...this.#waiting].flatMap(({ path }) => path)])) {
       for (const record of outer.hasNewOperation ? this.#unreachedInside(outer) : []) {
-        if (record.question && record.status === "waiting") this.#withdraw(record);
+        if (record.question && record.status === "waiting" && !outcomes.answer(record.question)) this.#withdraw(record);
       }
     }
+  }
+
+  /**
+   * Call this before the task is parked. A scope that waits at a new operation gets no further in any replay, until
+   * that wait is over. So its mark is settled now.
+   */
+  checkWaits(): void {
+    for (const outer of new Set([...this.#waiting].flatMap(({ path }) => path))) this.#checkEffects(outer);
 
     for (const { wait, isRestored, path } of this.#waiting) {
       if (!isRestored && !wait?.isBackoff) path.forEach((outer) => this.written.settleMark(outer));

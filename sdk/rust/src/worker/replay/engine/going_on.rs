@@ -357,28 +357,40 @@ impl Replay {
         names
     }
 
+    /// Withdraws the open questions that a scope has passed over for a new operation. Call this
+    /// before the task is parked or fails. An answered question stays, because other code may return
+    /// to it.
+    pub fn withdraw_missed_questions(&mut self, is_answered: impl Fn(&str) -> bool) {
+        let is_open = |record: &&Record| {
+            record.status == RecordStatus::Waiting
+                && record.question.as_ref().is_some_and(|id| !is_answered(id))
+        };
+        let missed_keys: Vec<_> = self
+            .scopes()
+            .filter(|scope| scope.has_new_operation)
+            .filter_map(|scope| scope.path.last())
+            .flat_map(|key| self.skipped_records(key).filter(is_open))
+            .map(|record| record.key.clone())
+            .collect();
+        for key in missed_keys {
+            self.withdraw(&key);
+        }
+    }
+
     /// Call this before the task is parked.
     ///
     /// A scope that waits at a new operation gets no further in any replay, until that wait is over.
-    /// So a recorded question that the scope has not reached is withdrawn, and the scope's mark is
-    /// settled now.
+    /// So the scope's mark is settled now.
     ///
     /// # Errors
     ///
     /// Fails if a charge or a message may have been repeated.
     pub fn check_waits(&mut self) -> Result {
-        let mut missed_questions = Vec::new();
         let mut unsettled_scopes = Vec::new();
         for scope in self.scopes() {
             let mut matchers = scope.matchers.values();
             matchers.try_for_each(RecordMatcher::check_effects)?;
 
-            if let Some(key) = scope.path.last().filter(|_| scope.has_new_operation) {
-                let missed = self.skipped_records(key).filter(|record| {
-                    record.question.is_some() && record.status == RecordStatus::Waiting
-                });
-                missed_questions.extend(missed.map(|record| record.key.clone()));
-            }
             let is_waiting =
                 !matches!(scope.wait, None | Some(Wait::Backoff { .. } | Wait::Replay));
             if is_waiting && !scope.is_restored {
@@ -386,9 +398,6 @@ impl Replay {
             }
         }
 
-        for key in missed_questions {
-            self.withdraw(&key);
-        }
         for key in unsettled_scopes {
             self.settle_mark(&key);
         }

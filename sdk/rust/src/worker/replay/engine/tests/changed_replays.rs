@@ -109,7 +109,9 @@ fn a_missed_question_and_an_abandoned_call_are_withdrawn() {
     let mut replay = next_attempt(&mut server, replay);
     ask(&mut replay, ROOT, "new").unwrap();
     replay.scope_mut(ROOT).has_new_operation = true;
-    replay.check_waits().unwrap();
+    replay.withdraw_missed_questions(|_| true);
+    assert_eq!(status_of(&replay, "/old#1"), RecordStatus::Waiting);
+    replay.withdraw_missed_questions(|_| false);
     assert_eq!(status_of(&replay, "/old#1"), RecordStatus::Withdrawn);
 
     let call = enter(&mut replay, ROOT, RecordKind::Call, "slow");
