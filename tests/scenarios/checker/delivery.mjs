@@ -12,7 +12,10 @@ const mayBeWithdrawn = ({ kind, change }) => QUESTIONS.includes(kind) && ["add",
 function owed(history, op, task, { index }) {
   const lineage = history.lineage(task);
   const isCarriedOver = (id) => {
-    const [from, earlier] = [history.retryThatMade(id)?.from, history.tasks.get(id).retry_of];
+    const earlier = history.tasks.get(id).retry_of;
+    // A completed child whose steps were undone runs again from the earliest of them.
+    const [undone] = history.tasks.get(earlier)?.status === "completed" ? history.undoneOperations(earlier) : [];
+    const from = history.retryThatMade(id)?.from ?? undone?.id;
     if ([...history.tasks.values()].filter(({ retry_of }) => retry_of === earlier).length > 1) return false;
     if (op.kind === "approve" && history.tasks.get(earlier)?.status === "cancelled") return false;
     // A caller who starts over, or names the wait itself, may mean to wait for a new event.

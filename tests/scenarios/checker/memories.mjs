@@ -27,7 +27,15 @@ class Memories {
     const [memory, { handler, parent_task_id }] = [this.of(task), history.tasks.get(task)];
     // A background child whose steps were undone runs them again, even if it was started before the retry point.
     const undoneStarts = history.undoneOperations(task).filter(({ kind }) => kind === "start");
-    const isUndone = (op) => history.operation(op).around.some(({ id }) => undoneStarts.some((one) => one.id === id));
+    const undoneChildren = [...history.tasks.values()].filter((one) =>
+      undoneStarts.some(({ id }) => id === one.handler),
+    );
+    const isUndone = (op) =>
+      undoneChildren.some((child) => {
+        const [earliest] = history.undoneOperations(child.id);
+        const isInChild = history.operation(op).around.some(({ id }) => id === child.handler);
+        return earliest && isInChild && history.mayRepeat(child.handler, earliest.id, op);
+      });
     const repeats = ({ op }) => history.mayRepeat(handler, from, op) || isUndone(op);
     // A further branch owes nothing to what the task's other retries have done.
     const isOwn = (entry) => !history.ancestry(entry.task).some((id) => history.lineage(id).indexOf(task) > 0);
