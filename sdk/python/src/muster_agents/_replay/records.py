@@ -75,7 +75,7 @@ class RecordState(TypedDict, total=False):
     output_omitted: bool  # The step's output was too large for its record.
     idempotency_key: str
     reverses_nothing: bool  # The step may run between a failure and its next try.
-    optional: bool  # The step ran just before its try failed, and a replay need not reach it.
+    optional: bool  # A replay need not reach the record, such as a step that ran just before its try failed.
     written: str  # For a question or a step around one, the digest of the output before it.
     defaults: list[tuple[list[str | int], Any]]  # In the first record, the typed input's defaults by path.
     is_stream_outdated: bool  # In the handler's record: the next attempt must restart the whole stream.

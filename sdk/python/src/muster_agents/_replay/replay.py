@@ -660,13 +660,19 @@ class Replay:
         Call this before the task is parked or fails. An answered question stays, because other code may return to it.
         """
         for outer in {self.root, *(outer for scope in self._waiting for outer in scope.path)}:
-            for record in self.skipped_records(outer) if outer.has_new_operation else ():
-                if (
-                    "question" in record
-                    and record["status"] == "waiting"
-                    and not is_answered(record["question"])
-                ):
-                    self.records.put(record["key"], {"status": "withdrawn", "ended_ms": self.now()})
+            if not outer.has_new_operation:
+                continue
+            missed = list(filter(_is_waiting_question, self.skipped_records(outer)))
+            unanswered = [record for record in missed if not is_answered(record["question"])]
+            for record in unanswered:
+                self.records.put(record["key"], {"status": "withdrawn", "ended_ms": self.now()})
+            if len(unanswered) < len(missed):
+                self._expect_no_waiting_question(outer)
+
+    def _expect_no_waiting_question(self, scope: Scope) -> None:
+        """Each version of the code reaches only its own wording of a question."""
+        for record in filter(_is_waiting_question, self.records.children_of(scope.key)):
+            self.records.put(record["key"], {"state": {**state_of(record), "optional": True}})
 
     def check_waits(self) -> None:
         """Call this before the task is parked.
@@ -762,3 +768,7 @@ class Replay:
             self.outbox.add_commit(False, [record])
         self._unsent_records = []
         return self.outbox.add_commit(is_step, self.records.take_pending(), self.logs.take(), charged)
+
+
+def _is_waiting_question(record: Record) -> bool:
+    return "question" in record and record["status"] == "waiting"

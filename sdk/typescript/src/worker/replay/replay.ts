@@ -663,9 +663,17 @@ export class Replay {
    */
   withdrawMissedQuestions(outcomes: { answer(id: string): unknown }): void {
     for (const outer of new Set([this.root, ...[...this.#waiting].flatMap(({ path }) => path)])) {
-      for (const record of outer.hasNewOperation ? this.#unreachedInside(outer) : []) {
-        if (record.question && record.status === "waiting" && !outcomes.answer(record.question)) this.#withdraw(record);
-      }
+      const missed = outer.hasNewOperation ? this.#unreachedInside(outer).filter(isWaitingQuestion) : [];
+      const unanswered = missed.filter(({ question }) => !outcomes.answer(question));
+      for (const record of unanswered) this.#withdraw(record);
+      if (unanswered.length < missed.length) this.#expectNoWaitingQuestion(outer);
+    }
+  }
+
+  /** Each version of the code reaches only its own wording of a question. */
+  #expectNoWaitingQuestion(scope: Scope): void {
+    for (const { key, state } of this.records.inside(scope.key).filter(isWaitingQuestion)) {
+      this.records.put(key, { state: { ...state, optional: true } });
     }
   }
 
@@ -765,4 +773,8 @@ export class Replay {
     for (const record of this.#preparedRecords.splice(0)) this.outbox.addCommit(false, [record]);
     return this.outbox.addCommit(isStep, this.records.takePending(), this.logs.take(), charged);
   }
+}
+
+function isWaitingQuestion(record: StepRecord): record is StepRecord & { question: string } {
+  return Boolean(record.question) && record.status === "waiting";
 }
