@@ -86,7 +86,7 @@ export interface RecordState {
   idempotency_key?: string;
   /** True if the step may run between a failure and its next try. */
   reverses_nothing?: boolean;
-  /** True if the step ran just before its try failed, so that a replay need not reach it. */
+  /** True if a replay need not reach the record, such as a step that ran just before its try failed. */
   optional?: boolean;
   /** For a question, the digest of the output that its enclosing scopes wrote before it. */
   written?: string;
