@@ -43,8 +43,13 @@ class Memories {
       created,
       from ? new Map([...memory].filter(([, entry]) => isOwn(entry) && !repeats(entry))) : memory,
     );
-    // A later retry of the parent may continue either branch of this child.
-    if (from && parent_task_id) for (const [name, entry] of memory) if (repeats(entry)) memory.delete(name);
+    if (!from || !parent_task_id) return;
+    // A later retry of the parent may continue either branch of this child. A child that was itself continued from an undone
+    // step no longer shares its parent's memory.
+    const known = history.ancestry(task).filter((id) => history.tasks.has(id));
+    for (const earlier of known.map((id) => this.of(id))) {
+      for (const [name, entry] of earlier) if (repeats(entry)) earlier.delete(name);
+    }
   }
 }
 
