@@ -21,7 +21,7 @@ from .._typed.task_type import Typed, encode_input, resolve
 from .background import has_step_record, run_once
 from .child_options import as_recorded
 from .meters import exempt_from_budget
-from .steps import Step
+from .steps import Step, idempotency_key
 
 CleanupCondition = Literal["always", "unsuccessful"]
 """Specifies when a cleanup task runs.
@@ -122,6 +122,12 @@ async def _request_in_step(
             return (await attempt.api.request("POST", path, body)).get("id")
         raise attempt.stop.interruption()
 
+    async def record_and_send() -> Any:
+        # Taking the key stores the record. So even after a crash, a replay notices a changed input.
+        if route == "cleanups":
+            await idempotency_key(attempt)
+        return await send(attempt.scope().key)
+
     async def repeat_if_needed(scope: Scope, id: Any) -> None:
         if scope.parent and scope.parent.parent and needs_repeat(scope.parent, id) and not attempt.is_check:
             await send(scope.key)
@@ -130,7 +136,7 @@ async def _request_in_step(
         return await run_once(
             attempt,
             step,
-            lambda: send(attempt.scope().key),
+            record_and_send,
             target=fields.get("capability"),
             on_replayed=repeat_if_needed,
         )

@@ -164,11 +164,17 @@ impl Defer {
         };
         let cleanup = ChildIdentity { id: None, input }
             .into_recorded(&task.0, |cleanup| step_for(cleanup).has_record(&task.0));
-        let step = step_for(&cleanup).repeating_request(has_withdrawn(&task.0, &capability)?);
+        let may_repeat = has_withdrawn(&task.0, &capability)?;
+        let step = step_for(&cleanup).repeating_request(may_repeat);
 
         let request = json!({ "capability": capability, "input": cleanup.input, "when": when });
-        let deferring =
-            || async { parse_id("a cleanup", send(&task.0, "/cleanups", &request).await?) };
+        let deferring = || async {
+            // Taking the key stores the record. So even after a crash, a replay notices a changed input.
+            if !may_repeat {
+                task.idempotency_key().await?;
+            }
+            parse_id("a cleanup", send(&task.0, "/cleanups", &request).await?)
+        };
         let id: String = request_step(&task, step, deferring).await?;
         Ok(Cleanup {
             task,

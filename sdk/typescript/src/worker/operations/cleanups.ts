@@ -14,7 +14,7 @@ import { asRecorded } from "../replay/earlier-ids.js";
 import { checkedJson } from "../replay/encoding.js";
 import { awaitedLater, Fatal, Interrupted, throwFatalIfPermanent } from "../errors.js";
 import type { Scope } from "../replay/scope.js";
-import { operationOf, recordsNamed, runOnce, type StepOptions } from "./steps.js";
+import { idempotencyKey, operationOf, recordsNamed, runOnce, type StepOptions } from "./steps.js";
 
 /** The options of `task.defer`. */
 export interface DeferOptions {
@@ -79,9 +79,15 @@ function requestInStep(attempt: Attempt, step: StepOptions, request: CleanupRequ
       await post(attempt, request, key);
   }
 
+  async function recordAndPost(): Promise<string | null> {
+    // Taking the key stores the record. So even after a crash, a replay notices a changed input.
+    if (request.route === "cleanups") await idempotencyKey(attempt);
+    return post(attempt, request, attempt.scope().key);
+  }
+
   const operation = { ...operationOf(step, []), childTarget: request.fields.capability as string | undefined };
   const options = { ...step, isExemptFromBudget: true, onReplayed };
-  return runOnce(attempt, operation, () => post(attempt, request, attempt.scope().key), options);
+  return runOnce(attempt, operation, recordAndPost, options);
 }
 
 /** @internal */
