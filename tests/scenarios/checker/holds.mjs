@@ -67,7 +67,9 @@ export function* endsOfHolds(history) {
     const isBlocked = snapshot.isLimited || task.held_by || history.wasReassigned(task.id);
     if (!isBlocked && hasMatchingWorker(history, task, snapshot))
       yield found("G21 matching code did not continue a held task");
-    if (Date.parse(task.deadline_at) < snapshot.at) yield found("G21 a held task outlived its deadline");
+    // An open question pauses the deadline, and ends the task by its own expiry.
+    if (!task.input_needed && Date.parse(task.deadline_at) < snapshot.at)
+      yield found("G21 a held task outlived its deadline");
 
     const isSinceHold = (entry) =>
       entry.index < snapshot.index &&
