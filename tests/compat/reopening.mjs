@@ -12,7 +12,7 @@ import { finish } from "./story/index.mjs";
 export function testReopening(name) {
   test(`the store of ${name} opens whole, answers as it did, and its unfinished work goes on`, async (t) => {
     const release = await unpack(archiveOf(name));
-    const opened = await open(release.root);
+    const opened = await open(release.root, { closed: true });
     t.after(() => opened.server.end().then(release.remove));
 
     assert.equal((await compare(opened)).join("\n"), "");

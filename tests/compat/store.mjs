@@ -35,13 +35,13 @@ export async function copyOfStore(root) {
 }
 
 /** Starts today's binary on such a copy. */
-export async function open(root) {
+export async function open(root, options) {
   const store = await copyOfStore(root);
-  return startOn(path.join(root, store.url ? "postgres" : "sqlite"), store);
+  return startOn(path.join(root, store.url ? "postgres" : "sqlite"), store, options);
 }
 
 /** Starts it on a store, with what was recorded in the folder `kind`, and at the time of that recording. */
-export async function startOn(kind, { url, dataDir }) {
+export async function startOn(kind, { url, dataDir }, { closed } = {}) {
   const who = await read(path.join(kind, "who.json"));
   const told = path.join(kind, "answers.json");
   const answers = await read(told);
@@ -51,7 +51,7 @@ export async function startOn(kind, { url, dataDir }) {
   // A worker's socket has to come back within the grace, however long the comparison takes.
   const set = ["drills.enabled=true", "queue.grace_ms=600000"];
   const isPrevious = path.basename(path.dirname(kind)) === PREVIOUS_RELEASE;
-  return { server: await Server.start({ dataDir, env, set, closed: true }), who, answers, unfinished, isPrevious };
+  return { server: await Server.start({ dataDir, env, set, closed }), who, answers, unfinished, isPrevious };
 }
 
 export async function restored(dump) {
