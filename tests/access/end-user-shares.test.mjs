@@ -83,9 +83,10 @@ describe("an end user", () => {
     const statuses = [];
     for (const ticket of tickets) {
       const url = `${world.server.url}/api/v1/tasks/${turn.id}/stream?ticket=${ticket}`;
-      const { status, body } = await fetch(url, { headers: { accept: "text/event-stream" } });
-      fleet.open.push(() => body.cancel());
-      statuses.push(status);
+      // Node closes an unread stream when its response is garbage-collected, so keep the response.
+      const response = await fetch(url, { headers: { accept: "text/event-stream" } });
+      fleet.open.push(() => response.body.cancel());
+      statuses.push(response.status);
     }
     assert.deepEqual(statuses, [200, 200, 200, 409]);
   });
