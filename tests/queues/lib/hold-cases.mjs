@@ -100,6 +100,17 @@ export const HOLD_CASES = {
     const second = await claimAs(fleet, agent, "new");
     assert.equal(second.task.id, data.id);
     assert.notEqual(second.key_seed, first.key_seed);
+
+    // The retry can be held and retried in the same way.
+    await fleet.ok(agent, `POST /${data.id}/release`, {
+      attempt: second.attempt,
+      records: [record(1, STEP)],
+      sleep_ms: 0,
+    });
+    const { attempt } = await claimAs(fleet, agent, "newer");
+    await fleet.ok(agent, `PUT /${data.id}/fail`, { attempt, error: MISMATCH, diverged: true });
+    assert.ok((await fleet.show(data)).hold);
+    assert.equal((await fleet.ok(fleet.client, `POST /${data.id}/retry`, { from: STEP }, far)).retry_of, data.id);
   },
 
   async "an end user learns only that a turn is held, and a new message supersedes it"(fleet, far) {

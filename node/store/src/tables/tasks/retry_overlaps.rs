@@ -93,5 +93,6 @@ pub async fn separately_retried_descendant(
             read,
         )
         .await?;
-    Ok(found.into_iter().flatten().next())
+    // The root itself is still open if it is held.
+    Ok(found.into_iter().flatten().find(|id| *id != root))
 }
