@@ -17,6 +17,9 @@ function refund(model, order, { amount, key, byBuyer }) {
     return amount === undefined || amountOf(amount) === first.returned ? {} : { must: false };
   }
 
+  // An order outlives its buyer if it is the child of another agent's task. Its money would have nowhere to go.
+  if (model.clientOf(order).gone === "erased") return { must: false };
+
   const returned = amount === undefined ? leftOf(order) : amountOf(amount);
   const { available } = predictAccounts(model).balances[order.op.seller];
   const isCovered = isInReview(model, order) || available >= returned - feeOn(returned);
