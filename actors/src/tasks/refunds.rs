@@ -120,7 +120,7 @@ impl TaskRefunds {
             return Err(ErrorCode::AgentUnavailable.into());
         }
 
-        // Earlier releases gave the child tasks of an erased agent to the client of their parent.
+        // An erasure gives the child tasks of the erased agent to the client of their root.
         let client = LedgerAccount::Agent(task.client);
         let hold = self.find_entry(task.id, HOLD_STEP).await?;
         if hold.is_some_and(|hold| hold.delta_of(&client).0 == 0) {
