@@ -66,6 +66,7 @@ files_of() {
       lines tests/{doors/attachments,rest/large-documents,phoenix/longpoll-load}.test.mjs
       lines tests/streams/{slow-readers,fan-out}.test.mjs tests/realtime/{large-rooms,untracked-subscribers}.test.mjs
       lines tests/{doors/random,hosted/limits,phoenix/socket-limits}.test.mjs
+      lines {,postgres:}tests/tasks/many-undos.test.mjs
       ;;
     faults)
       lines tests/chaos/*.test.mjs | not_in failover

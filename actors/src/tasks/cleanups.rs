@@ -174,7 +174,7 @@ impl TaskCleanups {
         let totals = self
             .context
             .store
-            .cleanup_totals(task.id, change.id())
+            .cleanup_totals(task.id, change.id(), change.counted_in())
             .await?;
         change.check(totals)?;
 

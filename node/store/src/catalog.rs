@@ -157,6 +157,7 @@ pub const TABLES: &[CatalogTable] = &[
     table("cleanups", &[of_task(Delete),
         WithAccount("task, id", "agent = ANY(?1) AND undoes IS NULL AND submitted IS NULL")],
         PerTask(&["input"])),
+    table("descendant_undos", &[of_task(Delete)], NotCounted),
     table("orphaned_cleanups", &[of_task(Delete)], NotCounted),
     table("stopping_attempts", &[of_task(Keep), WithAccount("task, attempt, agent", OF_AGENT)], NotCounted),
     table("task_logs", &[of_task(Delete), WithAccount("task, id", OF_AGENT)],

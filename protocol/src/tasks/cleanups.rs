@@ -48,9 +48,11 @@ use crate::limits::Limits;
 
 /// The maximum size of one cleanup's input. The transaction that ends a task also submits all of
 /// the task's cleanups, and that transaction must not fail for being too large. So this limit and
-/// the next two are checked as early as possible, when a cleanup is registered.
+/// the next three are checked as early as possible, when a cleanup is registered.
 const INPUT_BYTES_MAX: usize = 64 * 1024;
 const PENDING_MAX: usize = 1_000;
+/// How many undos may be registered below one task, which adopts them if it fails.
+const DESCENDANT_UNDOS_MAX: usize = 10_000;
 const TOTAL_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// The number of bytes that each cleanup counts towards `TOTAL_BYTES_MAX`, in addition to its
 /// input.
@@ -176,6 +178,7 @@ impl DeferRequest {
             input,
             when,
             undoes: None,
+            counted_in: None,
         })
     }
 }
@@ -221,6 +224,8 @@ pub struct PendingCleanup {
     pub when: CleanupCondition,
     /// The step that the cleanup reverses, if the cleanup is an undo.
     pub undoes: Option<UndoneStep>,
+    /// For an undo that is being registered, the topmost ancestor that may adopt it.
+    pub counted_in: Option<TaskId>,
 }
 
 impl PendingCleanup {
@@ -254,6 +259,8 @@ pub struct CleanupTotals {
     pub bytes: usize,
     /// Whether the cleanup being changed already exists.
     pub exists: bool,
+    /// The number of undos that have been registered below [`PendingCleanup::counted_in`].
+    pub descendant_undos: usize,
 }
 
 impl CleanupChange {
@@ -261,6 +268,15 @@ impl CleanupChange {
     pub const fn id(&self) -> CleanupId {
         match self {
             Self::Defer(PendingCleanup { id, .. }) | Self::Withdraw { id, .. } => *id,
+        }
+    }
+
+    /// See [`PendingCleanup::counted_in`].
+    #[must_use]
+    pub const fn counted_in(&self) -> Option<TaskId> {
+        match self {
+            Self::Defer(cleanup) => cleanup.counted_in,
+            Self::Withdraw { .. } => None,
         }
     }
 
@@ -284,6 +300,9 @@ impl CleanupChange {
             Self::Defer(_) if stored.bytes + self.bytes() > TOTAL_BYTES_MAX => {
                 format!("{TOTAL_BYTES_MAX} bytes of cleanups")
             }
+            Self::Defer(_) if stored.descendant_undos >= DESCENDANT_UNDOS_MAX => format!(
+                "{DESCENDANT_UNDOS_MAX} undos among its descendants. Split the work among top-level tasks"
+            ),
             Self::Defer(_) => return Ok(()),
         };
 

@@ -51,8 +51,13 @@ pub trait StepStore: Send + Sync + 'static {
     /// Lists the task's cleanups, oldest first. A cleanup is a separate task that starts after this
     /// task has ended.
     async fn cleanups(&self, task: TaskId) -> StoreResult<Vec<StoredCleanup>>;
-    /// Counts the task's cleanups, and looks for the one with this id.
-    async fn cleanup_totals(&self, task: TaskId, id: CleanupId) -> StoreResult<CleanupTotals>;
+    /// Counts the task's cleanups, and the undos below `counted_in`. Also looks for the cleanup with this id.
+    async fn cleanup_totals(
+        &self,
+        task: TaskId,
+        id: CleanupId,
+        counted_in: Option<TaskId>,
+    ) -> StoreResult<CleanupTotals>;
     /// Returns the number and the name of the step record with this key.
     async fn step_with_key(&self, task: TaskId, key: String) -> StoreResult<Option<(u32, String)>>;
     /// Records that the steps of an ended attempt are still running, so that cleanups wait for them.

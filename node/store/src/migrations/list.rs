@@ -188,6 +188,7 @@ pub(super) const STORE_MIGRATIONS: &[Migration] = &[
     stopping!("94_deleted_usage"),
     stopping!("95_event_tags"),
     stopping!("96_task_holds"),
+    stopping!("97_descendant_undos"),
 ];
 
 /// Migrations of the embedded analytics database, which is a separate file.

@@ -4,7 +4,7 @@
 
 use std::collections::HashSet;
 
-use super::tree::{ADOPTED_UNDOS_MAX, CleanupFate, UnsubmittedCleanup};
+use super::tree::{CleanupFate, UnsubmittedCleanup};
 use super::{CleanupStatus, CleanupView, shares_status};
 use crate::agents::handlers::is_relay_cleanup;
 use crate::base::error_code::{ErrorCode, Refusal};
@@ -266,12 +266,6 @@ pub fn skip_warning(
             "cleanup_skipped",
             "A cleanup was skipped, because the agent that registered it has been banned or erased.",
             "Release the task's resources by hand.",
-            now,
-        )),
-        CleanupFate::ExceedsLimit => Some(TaskWarning::from_server(
-            "undo_not_run",
-            format!("Only the newest {ADOPTED_UNDOS_MAX} undos of the completed descendants run."),
-            "Reverse the earlier steps by hand.",
             now,
         )),
     }

@@ -14,8 +14,6 @@ use super::PendingCleanup;
 use crate::base::idempotency::derive_id;
 use crate::base::ids::{TaskId, UserId};
 
-/// How many undos one task adopts. They are all submitted by the transaction that ends the task.
-pub const ADOPTED_UNDOS_MAX: usize = 10_000;
 /// Bounds the recursion, because forged records could chain any number of tasks.
 const DEPTH_MAX: usize = 128;
 
@@ -26,8 +24,6 @@ pub enum CleanupFate {
     Withdrawn,
     /// The registering agent is banned or erased, and no other agent may run the cleanup.
     HasNoAgent,
-    /// The undo is the first one beyond [`ADOPTED_UNDOS_MAX`], and stands for all the others.
-    ExceedsLimit,
 }
 
 /// A cleanup that has not been submitted.
@@ -110,8 +106,7 @@ impl CompletedDescendants {
             children_by_parent.entry(*parent).or_default().push(*child);
         }
 
-        let merged = self.merge(ended_task, own, &children_by_parent, 0);
-        limit_adopted(merged)
+        self.merge(ended_task, own, &children_by_parent, 0)
     }
 
     fn merge(
@@ -194,21 +189,4 @@ impl CompletedDescendants {
         }
         children
     }
-}
-
-/// Keeps the newest adopted undos. The steps that stay in effect are then the earliest ones.
-fn limit_adopted(mut cleanups: Vec<UnsubmittedCleanup>) -> Vec<UnsubmittedCleanup> {
-    let mut newer_count = cleanups.iter().filter(|undo| undo.is_adopted()).count();
-    cleanups.retain_mut(|undo| {
-        if !undo.is_adopted() {
-            return true;
-        }
-
-        newer_count -= 1;
-        if newer_count == ADOPTED_UNDOS_MAX {
-            undo.fate = CleanupFate::ExceedsLimit;
-        }
-        newer_count <= ADOPTED_UNDOS_MAX
-    });
-    cleanups
 }

@@ -7,7 +7,9 @@ use super::{CleanupCondition, DeferRequest, PendingCleanup};
 use crate::agents::agent::Agent;
 use crate::base::error_code::Refusal;
 use crate::base::idempotency::derive_id;
+use crate::base::ids::TaskId;
 use crate::limits::Limits;
+use crate::tasks::position::{owner_of, owner_of_client};
 use crate::tasks::record::Task;
 use crate::tasks::record::cleanup::UndoneStep;
 use crate::tasks::record::options::invalid_field;
@@ -60,7 +62,20 @@ impl UndoRequest {
         Ok(PendingCleanup {
             id: derive_id(&[&cleanup.id, self.key.as_bytes()]),
             undoes: Some(UndoneStep::new(number, name, self.key)),
+            counted_in: topmost_adopter(worker, task),
             ..cleanup
         })
     }
+}
+
+/// Returns the topmost ancestor that may adopt an undo which `worker` registers in `task`. An undo
+/// never passes to another owner, so a seller's undos go no further than the purchased task.
+fn topmost_adopter(worker: &Agent, task: &Task) -> Option<TaskId> {
+    if owner_of_client(worker.id, worker.owner) != owner_of(task) {
+        return None;
+    }
+
+    let links = &task.queue.as_ref()?.links;
+    let index = links.foreign_ancestor_count.saturating_sub(1);
+    links.ancestors.get(index).copied()
 }

@@ -109,7 +109,15 @@ async fn store_change(
             input,
             when,
             undoes,
+            counted_in,
         }) => {
+            if let Some(ancestor) = counted_in {
+                let count = "INSERT INTO descendant_undos (task, count)
+                    SELECT ?1::uuid, 1 WHERE NOT EXISTS (SELECT 1 FROM cleanups WHERE task = ?2 AND id = ?3)
+                    ON CONFLICT (task) DO UPDATE SET count = descendant_undos.count + 1";
+                sql.defer(count, &values![*ancestor, task, *id]).await?;
+            }
+
             let insert = format!(
                 "INSERT INTO cleanups (task, {COLUMNS})
                 VALUES (?1, ?2, (SELECT coalesce(max(number), 0) + 1 FROM cleanups WHERE task = ?1), ?3, ?4, ?5, ?6, ?7, ?8, ?9)
@@ -197,18 +205,21 @@ pub async fn totals(
     sql: &Sql<'_>,
     task: TaskId,
     id: CleanupId,
+    counted_in: Option<TaskId>,
 ) -> Result<CleanupTotals, SqlFailure> {
     let query =
         "SELECT count(*) FILTER (WHERE withdrawn_by IS NULL AND id <> ?2), coalesce(sum(bytes), 0)::bigint,
-        count(*) FILTER (WHERE id = ?2) > 0 FROM cleanups WHERE task = ?1";
+        count(*) FILTER (WHERE id = ?2) > 0, coalesce((SELECT d.count FROM descendant_undos d WHERE d.task = ?3), 0)
+        FROM cleanups WHERE task = ?1";
     let read = |row: &mut Row<'_>| {
         Ok(CleanupTotals {
             pending: row.take()?,
             bytes: row.take()?,
             exists: row.take()?,
+            descendant_undos: row.take()?,
         })
     };
-    sql.one(query, &values![task, id], read).await
+    sql.one(query, &values![task, id, counted_in], read).await
 }
 
 /// Lists a task's cleanups, oldest first.

@@ -332,8 +332,16 @@ impl StepStore for SqlStore {
             .await
     }
 
-    async fn cleanup_totals(&self, task: TaskId, id: CleanupId) -> StoreResult<CleanupTotals> {
-        self.read_shared(transaction!(|sql| cleanups::totals(sql, task, id).await))
+    async fn cleanup_totals(
+        &self,
+        task: TaskId,
+        id: CleanupId,
+        counted_in: Option<TaskId>,
+    ) -> StoreResult<CleanupTotals> {
+        self.read_shared(transaction!(|sql| cleanups::totals(
+            sql, task, id, counted_in
+        )
+        .await))
             .await
     }
 

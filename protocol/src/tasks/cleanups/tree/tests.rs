@@ -27,6 +27,7 @@ fn undo(task: TaskId, number: u32, name: &str) -> UnsubmittedCleanup {
             input: Json::null(),
             when: CleanupCondition::Unsuccessful,
             undoes: Some(UndoneStep::new(number, name.into(), "key".into())),
+            counted_in: None,
         },
         owner: None,
         fate: CleanupFate::Runs,
@@ -100,31 +101,4 @@ fn adopted_undos_take_the_place_of_their_call_unless_an_undo_encloses_it() {
 
     let ids: HashSet<_> = merged.iter().map(|undo| undo.cleanup.id).collect();
     assert_eq!(ids.len(), merged.len());
-}
-
-#[test]
-fn only_the_newest_undos_are_adopted_beyond_the_limit() {
-    let child = task(2);
-    let count = u32::try_from(ADOPTED_UNDOS_MAX).unwrap() + 5;
-    let undos = (1..=count).map(|number| undo(child, number, &number.to_string()));
-    let descendants = CompletedDescendants {
-        parents: BTreeMap::from([(child, ROOT)]),
-        records: HashMap::new(),
-        undos: HashMap::from([(child, undos.collect())]),
-    };
-
-    let merged = descendants.merge_into(ROOT, vec![undo(ROOT, 1, "own")]);
-    assert_eq!(merged.len(), ADOPTED_UNDOS_MAX + 2);
-    let oldest: Vec<_> = merged[..3]
-        .iter()
-        .map(|undo| (undo.cleanup.capability.as_str(), undo.fate))
-        .collect();
-    assert_eq!(
-        oldest,
-        [
-            ("own", CleanupFate::Runs),
-            ("5", CleanupFate::ExceedsLimit),
-            ("6", CleanupFate::Runs)
-        ]
-    );
 }

@@ -198,6 +198,7 @@ fn read_unsubmitted(row: &mut Row<'_>) -> Result<UnsubmittedCleanup, SqlFailure>
             .json_or(PLACEHOLDER, Damage::somewhere_in("cleanups"))
             .ok_or_else(damaged_row_error)?,
         undoes: read_undone_step(row)?,
+        counted_in: None,
     };
     let owner: Option<_> = row.take()?;
     let is_withdrawn: bool = row.take()?;
