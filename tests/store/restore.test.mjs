@@ -212,6 +212,39 @@ test("work that was done after the backup waits for a release, and then has the 
   assert.deepEqual(await claimSeeds(), lostSeeds);
 });
 
+test("a message and a turn that a released task sends again have the same keys", async (t) => {
+  const { server, fleet, backUp, restore } = await operate(t);
+  const agent = await fleet.agent();
+  await server.ok("PUT", "/api/v1/agents/me", { key: agent.key, body: { handlers: { "on:note": {} } } });
+  const sender = await fleet.give();
+
+  async function sendAndClaimSeeds() {
+    const worker = await fleet.worker({ agent, capabilities: [fleet.capability, "on:note", "remind"], slots: 5 });
+    await worker.next();
+
+    const seeds = [];
+    for (const name of ["first", "second"]) {
+      const note = { to_agent_id: agent.id, type: "note", payload: {}, dedup_key: name, sending_task_id: sender.id };
+      await server.ok("POST", "/api/v1/messages", { key: agent.key, body: note });
+      seeds.push((await worker.next()).key_seed);
+
+      const turn = { capability: "remind", instruction: "tell", key: "first" };
+      await fleet.ok(agent, `POST /${sender.id}/turns?conversation=${name}`, turn);
+      seeds.push((await worker.next()).key_seed);
+    }
+    worker.close();
+    return seeds;
+  }
+
+  await backUp();
+  const lostSeeds = await sendAndClaimSeeds();
+  assert.equal(new Set(lostSeeds).size, 4);
+  await restore();
+  await until("the task is held", async () => (await fleet.show(sender)).hold);
+  assert.equal(await releaseAll(server), 1);
+  assert.deepEqual(await sendAndClaimSeeds(), lostSeeds);
+});
+
 test("a reader starts over, even if the stream has grown past its position again", async (t) => {
   const { server, fleet, backUp, restore } = await operate(t);
   const [agent, chat, { client }] = [await fleet.agent(), new Chat(fleet), fleet];

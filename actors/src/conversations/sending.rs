@@ -45,6 +45,12 @@ use crate::tasks::access::{TaskRequester, TurnSender};
 use crate::tasks::end_user_quotas::EndUserQuotaGuard;
 use crate::tasks::files::Uploader;
 
+/// The running task that posts a turn, and the chain to which the turn belongs.
+struct PostOrigin {
+    task: Box<Task>,
+    chain: Option<PostChain>,
+}
+
 impl Conversations {
     /// Counts a turn or a message against an end user's rate limit.
     pub fn check_end_user_rate(&self, user: &EndUser) -> Result<(), Refusal> {
@@ -148,7 +154,12 @@ impl Conversations {
         chain: Option<PostChain>,
     ) -> Result<(TurnView, bool), Refusal> {
         let sender = TurnSender::Agent(client);
-        let (turn, _) = self.new_turn(sender, name, request, chain).await?;
+        let posting_task = Box::pin(self.context.store.task_without_input(poster)).await?;
+        let origin = PostOrigin {
+            task: Box::new(posting_task),
+            chain,
+        };
+        let (turn, _) = self.new_turn(sender, name, request, Some(origin)).await?;
         let turn = NewTurn {
             poster: Some(poster),
             cannot_be_resent: true,
@@ -362,7 +373,7 @@ impl Conversations {
         sender: TurnSender<'_>,
         name: &str,
         request: TurnRequest,
-        post_chain: Option<PostChain>,
+        origin: Option<PostOrigin>,
     ) -> Result<(NewTurn, Option<EndUserQuotaGuard>), Refusal> {
         let mut task = self.task_request(sender, &request).await?;
         let id = ConversationOwner {
@@ -422,9 +433,12 @@ impl Conversations {
             task.tags.check("tags")?;
         }
 
+        if let Some((origin, key)) = origin.as_ref().zip(request.key.as_ref()) {
+            task.set_key_seed(origin.task.key_seed_for_sent(id.as_bytes(), key));
+        }
         if let Some(record) = &mut task.queue {
             record.is_instruction = is_instruction;
-            record.post_chain = post_chain.map(Box::new);
+            record.post_chain = origin.and_then(|origin| origin.chain).map(Box::new);
             record.app_options = app_options;
             // Record who set the turn's options: the backend (`Owner`) or the end user (`Client`).
             if has_backend_options {

@@ -383,11 +383,15 @@ impl MessageService {
 
         let mut chain_depth = 0;
         let mut purchase_max = None;
+        let mut key_seed = None;
         if let Some(task_id) = request.sending_task_id
             && let Some(task) = Box::pin(self.sending_task(from, task_id)).await?
         {
             Box::pin(self.warn_if_unhandled(&task, &sender, &recipient, &request)).await;
             chain_depth = Box::pin(self.continue_chain(&task)).await?;
+            key_seed = dedup
+                .as_ref()
+                .map(|(key, _)| task.key_seed_for_sent(to.as_bytes(), key));
             if sender.owner == recipient.owner {
                 purchase_max = Box::pin(self.purchase_max_of(&task, &sender)).await?;
             }
@@ -430,6 +434,7 @@ impl MessageService {
             idempotency: dedup,
             chain_depth,
             purchase_max,
+            key_seed,
         })
     }
 

@@ -64,6 +64,8 @@ pub struct MessageOrigin {
     pub chain_depth: u32,
     /// The limit on purchases of the task that sent the message.
     pub purchase_max: Option<Amount>,
+    /// The key seed of the handler's task, if it is not the message's id.
+    pub key_seed: Option<TaskId>,
 }
 
 /// Builds the task that handles a message, if the recipient has a handler for the message's type.
@@ -91,7 +93,9 @@ pub fn task_for_message(
     };
 
     let mut task = task.build(task_id_for(message, now), now);
-    if has_returned(message) {
+    if let Some(key_seed) = origin.key_seed {
+        task.set_key_seed(key_seed);
+    } else if has_returned(message) {
         task.set_key_seed(TaskId::from_bytes(*message.id.as_bytes()));
     }
     if let Some(record) = &mut task.queue {

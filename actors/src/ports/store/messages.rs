@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 
 use async_trait::async_trait;
 use muster_protocol::base::amount::Amount;
-use muster_protocol::base::ids::{AgentId, MessageId, UserId};
+use muster_protocol::base::ids::{AgentId, MessageId, TaskId, UserId};
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::messages::mailbox::{CountedPush, RetryAttempt};
 use muster_protocol::messages::message::{AgentMessage, MessageStatus, MessageVerdict};
@@ -30,6 +30,8 @@ pub struct MessageToStore {
     pub chain_depth: u32,
     /// The sending task's limit on purchases for another owner. A handler of the same owner inherits it.
     pub purchase_max: Option<Amount>,
+    /// The key seed of the handler's task. It is the same if the sending task repeats the message after a restore.
+    pub key_seed: Option<TaskId>,
 }
 
 /// The result of storing a [`MessageToStore`].

@@ -82,6 +82,7 @@ fn handed(n: u8, price: Option<&str>) -> (MessageToStore, Task, Handoff) {
             idempotency: once,
             chain_depth: 0,
             purchase_max: None,
+            key_seed: None,
         },
         task,
         handoff,

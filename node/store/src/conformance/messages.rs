@@ -52,6 +52,7 @@ fn new(message: AgentMessage) -> MessageToStore {
         idempotency: None,
         chain_depth: 0,
         purchase_max: None,
+        key_seed: None,
     }
 }
 
@@ -65,6 +66,7 @@ fn once(message: AgentMessage, key: &str, body: &str) -> MessageToStore {
         idempotency: Some((key.to_owned(), Digest::hash_of(body.as_bytes()))),
         chain_depth: 0,
         purchase_max: None,
+        key_seed: None,
     }
 }
 

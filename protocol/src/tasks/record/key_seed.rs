@@ -18,6 +18,14 @@ impl Task {
         stored.unwrap_or(self.id)
     }
 
+    /// Returns the seed for the task that this one causes by sending something to `target` under the
+    /// idempotency key `key`. The target is an agent or a conversation.
+    #[must_use]
+    pub fn key_seed_for_sent(&self, target: &[u8; 16], key: &str) -> TaskId {
+        let seed_for_target = derive_key_seed(self.key_seed(), target);
+        derive_key_seed(seed_for_target, key.as_bytes())
+    }
+
     /// Gives a new task the seed with which it continues `previous`. If it repeats finished steps, the
     /// seed also depends on the task's own, and so differs from that of any other such task.
     pub fn continue_key_seed(&mut self, previous: &Self, repeats_steps: bool) {

@@ -22,6 +22,7 @@ use muster_protocol::tasks::triggered::mark_restarted;
 use super::{COLUMNS, read_mail};
 use crate::SqlStore;
 use crate::sql::{Row, Sql, SqlFailure, Value, transaction, values};
+use crate::tables::tasks::columns::{WITHOUT_INPUT, read_task};
 use crate::tables::tasks::writes;
 use crate::tables::{agents, restores};
 
@@ -77,6 +78,23 @@ async fn earlier_task_with_steps(
     sql.optional(query, &values![tag], |row| row.take()).await
 }
 
+/// Returns the key seed of the first task from which this message has returned to the mailbox. That
+/// task may have run after the backup from which the store was restored.
+async fn key_seed_of_first_task(
+    sql: &Sql<'_>,
+    message: &AgentMessage,
+) -> Result<Option<TaskId>, SqlFailure> {
+    if !handling::has_returned(message) {
+        return Ok(None);
+    }
+
+    let query = format!("SELECT {} FROM tasks WHERE id = ?1", *WITHOUT_INPUT);
+    let task = sql
+        .optional(&query, &values![message.id], read_task)
+        .await?;
+    Ok(task.map(|task| task.key_seed()))
+}
+
 /// Creates a task for each of these stored messages that has a handler, and marks the message as
 /// delivered, so that it is not pushed to sockets. `requests` has the origins of the messages that
 /// have just been sent.
@@ -110,6 +128,10 @@ async fn create_tasks(
             sender_owner: sender_owners.get(&message.from).copied(),
             chain_depth: request.map_or(0, |request| request.chain_depth),
             purchase_max: request.and_then(|request| request.purchase_max),
+            key_seed: match request {
+                Some(request) => request.key_seed,
+                None => Box::pin(key_seed_of_first_task(sql, message)).await?,
+            },
         };
         if let Some((owner, handlers)) = recipients.get(&message.to)
             && let Some(mut task) =
