@@ -289,18 +289,20 @@ test("a task with a budget has a warning if an agent server reports no usage, in
     [{ input: "hi" }, /^$/],
     [{ input: "hi", budget }, /^usage_missing: A budget applies/],
     [{ input: "metered", budget }, /^$/],
+    [{ input: "hi", budget: { images: 1 } }, /^$/],
   ]) {
     await fleet.reaches(await fleet.give(request), "completed");
     assert.match(String(await warningsOf({ fleet, server })), expected);
   }
 });
 
-test("a task with a budget fails if a model server reports no usage", async () => {
+test("a task with a budget for tokens fails if a model server reports no usage", async () => {
   const server = await recording(world.open, (response) =>
     response.end(sse(delta({ content: "a" }), delta({}, "stop"), "[DONE]")),
   );
   const { fleet } = await behind("openai", server);
   await fleet.reaches(await fleet.give({ input: "hi" }), "completed");
+  await fleet.reaches(await fleet.give({ input: "hi", budget: { "@paid": 1 } }), "completed");
   const { error } = await fleet.reaches(await fleet.give({ input: "hi", budget: { tokens: 100 } }), "failed");
   assert.equal(error.type, "usage_missing");
 });

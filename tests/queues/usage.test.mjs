@@ -413,6 +413,18 @@ describe("usage", () => {
     assert.equal((await world.advanceUntil(fleet, claim.task, "failed", 7 * DAY_MS)).error.type, "budget_spent");
   });
 
+  test("names the meters that the budgets of a task, its ancestors and the rules limit", async () => {
+    const { worker, rules, claimed, usage } = await working();
+    assert.equal((await usage(await claimed())).limited, undefined);
+
+    await delegate(worker, await claimed({ budget: { images: 5 } }));
+    const child = await worker.next();
+    await rules.set("daily", { use: { cost: 1 }, every: "day", then: "fail" });
+    await rules.set("rate", { use: { tokens: 100 }, every: "day" });
+    await rules.set("other", { match: { org: "other" }, use: { pages: 1 }, every: "day", then: "fail" });
+    assert.deepEqual((await usage(child)).limited, ["cost", "images"]);
+  });
+
   test("that a budget cannot count gives its task a warning", async () => {
     const { fleet, worker, rules, claimed, use } = await working();
     async function warningsAfter(claim, ...reported) {

@@ -6,6 +6,7 @@
 
 mod writer;
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
@@ -17,12 +18,13 @@ use muster_protocol::tasks::record::{NOBODY, Task, TaskReader};
 use muster_protocol::usage::report::{
     RELEASE_WAIT_MS, TreeBudget, UsageReport, UsageResponse, UsageVerdict,
 };
+use muster_protocol::usage::uncounted::meters_of_rule_budgets;
 use muster_protocol::usage::view::{TaskUsage, UsageQuery, UsageTotals};
 
 use self::writer::UsageWriter;
 use crate::context::Context;
 use crate::ports::store::storage::ROW_BYTES;
-use crate::ports::store::{StoreError, StoreResult, TaskUsageReport};
+use crate::ports::store::{StoreError, StoreResult, TaskUsageReport, if_found};
 use crate::queues::{Queues, into_task};
 
 /// How long a task sleeps while it waits for a spent budget to be raised. This timeout is only a
@@ -232,6 +234,34 @@ impl UsageService {
             budget: task.budget().map(|(budget, waits)| budget.total(waits)),
             ..usage
         })
+    }
+
+    /// Returns the meters that the budgets of the reader's own side limit for a task.
+    pub async fn limited_meters(
+        &self,
+        task: &Task,
+        reader: TaskReader,
+    ) -> StoreResult<BTreeSet<String>> {
+        let store = &self.context.store;
+        let rules = store.rulebook().await?;
+        let now = self.context.environment.now();
+        if let TaskReader::Account(viewer) = reader
+            && !reader.is_on(task.client_side())
+        {
+            let limits_of = |seller| rules.seller_limits_for(seller, task, now);
+            let meters = meters_of_rule_budgets(viewer.owner.and_then(limits_of));
+            return Ok(BTreeSet::from_iter(meters));
+        }
+
+        let mut meters = BTreeSet::from_iter(meters_of_rule_budgets(rules.limits_for(task, now)));
+        if let Some(id) = task.budget_task_id()
+            && let Some(root) = if_found(store.task_without_input(id).await)?
+            && let Some((budget, waits)) = root.budget()
+        {
+            let total = budget.total(waits);
+            meters.extend(total.iter().map(|(meter, _)| meter.to_owned()));
+        }
+        Ok(meters)
     }
 
     pub async fn sums(

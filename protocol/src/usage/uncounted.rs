@@ -4,25 +4,30 @@
 use crate::base::spelling::is_spelling_variant;
 use crate::base::time::Timestamp;
 use crate::rules::limit_counter::LimitBound;
-use crate::rules::rulebook::Rulebook;
-use crate::tasks::record::Task;
+use crate::rules::rulebook::AppliedLimit;
 use crate::tasks::record::warnings::TaskWarning;
 
 /// The meters on which the adapters and the relay report the use of a model.
 const COST_METER: &str = "cost";
 const TOKENS_METER: &str = "tokens";
 
-/// Returns the meters on which the rules of the task's owner set a budget. Rate limits are left out.
+/// Returns the meters on which these limits of rules set a budget. Rate limits are left out.
 #[must_use]
-pub fn meters_of_rule_budgets(rules: &Rulebook, task: &Task, now: Timestamp) -> Vec<String> {
+pub fn meters_of_rule_budgets(limits: Option<Vec<AppliedLimit<'_>>>) -> Vec<String> {
     let mut meters = Vec::new();
-    for limit in rules.limits_for(task, now).unwrap_or_default() {
+    for limit in limits.unwrap_or_default() {
         // A rate limit is exhausted only above its maximum.
         if matches!(limit.bound, LimitBound::Use(cap) if cap.exhaustion_total == cap.max) {
             meters.push(limit.meter.to_owned());
         }
     }
     meters
+}
+
+/// Returns whether a meter counts a model's tokens or their cost.
+#[must_use]
+pub fn is_model_meter(meter: &str) -> bool {
+    [COST_METER, TOKENS_METER].contains(&meter) || meter.ends_with("_tokens")
 }
 
 /// Returns a meter among `reported` whose usage the `limited` meter was probably meant to count.

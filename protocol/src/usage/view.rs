@@ -1,6 +1,6 @@
 //! Usage totals for a task or an owner, as the API returns them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
@@ -20,6 +20,11 @@ pub struct TaskUsage {
     /// The root task's total budget, including approved increases.
     #[schema(required)]
     pub budget: Option<MeterAmounts>,
+    /// The meters that a budget of the caller's owner limits for this task. It can be the budget of the task, of an
+    /// ancestor or of a rule. Only `GET /tasks/{id}/usage` has this field, and only if there is such a meter.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    #[schema(required = false)]
+    pub limited: BTreeSet<String>,
 }
 
 /// A length of time in UTC.

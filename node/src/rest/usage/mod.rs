@@ -59,7 +59,9 @@ pub async fn show_task_usage(app: State, caller: Caller, Id(id): Id<TaskId>) -> 
     let task = inspectable_task(&app, &caller, id).await?;
     let inspector = TaskInspector::from_principal(&caller.principal);
     let reader = app.core.tasks.access.reader_for(inspector).await?;
-    ApiResponse::ok(&app.core.usage.task_usage(&task, reader).await?)
+    let mut usage = app.core.usage.task_usage(&task, reader).await?;
+    usage.limited = Box::pin(app.core.usage.limited_meters(&task, reader)).await?;
+    ApiResponse::ok(&usage)
 }
 
 /// Changes the budget of an open task.

@@ -43,6 +43,7 @@ use muster_protocol::protocol_endpoints::responses::decoder::{
 use muster_protocol::protocol_endpoints::tokens::token_meters;
 use muster_protocol::protocol_endpoints::{a2a, ag_ui, ai_sdk, openai, responses};
 use muster_protocol::streams::part::StreamPart;
+use muster_protocol::usage::uncounted::is_model_meter;
 use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
@@ -319,20 +320,30 @@ impl RelayAttempt {
         )
     }
 
-    /// Warns if an agent server completes a task that has a budget but no usage. The node is asked,
-    /// because the server may have reported its usage there instead of in a response.
-    async fn warn_if_budget_is_unused(&mut self) -> Result<(), RelayFailure> {
-        if self.is_model_server() || !self.claim.has_budget() {
-            return Ok(());
+    /// Returns the task's usage if a budget limits its tokens or cost.
+    async fn usage_under_model_budget(&self) -> Result<Option<serde_json::Value>, Error> {
+        if !self.claim.has_budget() {
+            return Ok(None);
         }
 
+        let usage = self.claim.read_usage().await?;
+        let limited = usage["limited"].as_array().into_iter().flatten();
+        let is_limited = limited
+            .filter_map(serde_json::Value::as_str)
+            .any(is_model_meter);
+        Ok(is_limited.then_some(usage))
+    }
+
+    /// Warns if an agent server completes a task that has a budget but no usage. The node is asked,
+    /// because the server may have reported its usage there instead of in a response. The task does
+    /// not fail, because the server may have used no model, or one that somebody else pays for.
+    async fn warn_if_budget_is_unused(&mut self) -> Result<(), RelayFailure> {
         // A failed check is no reason to discard the server's answer.
-        let Ok(usage) = self.claim.read_usage().await else {
-            return Ok(());
-        };
-        if usage["own"]
-            .as_object()
-            .is_some_and(serde_json::Map::is_empty)
+        if !self.is_model_server()
+            && let Ok(Some(usage)) = self.usage_under_model_budget().await
+            && usage["own"]
+                .as_object()
+                .is_some_and(serde_json::Map::is_empty)
         {
             self.warn(RelayWarning::budget_without_usage()).await?;
         }
@@ -498,8 +509,11 @@ impl RelayAttempt {
 
         if is_model_server && !has_usage {
             // A budget that counts nothing would let every later task spend too.
-            if self.claim.has_budget() && !matches!(outcome, RelayOutcome::Failed(_)) {
-                return Err(RelayWarning::usage_missing().into_failure());
+            if !matches!(outcome, RelayOutcome::Failed(_)) {
+                let usage = self.usage_under_model_budget().await;
+                if usage.map_err(failure_from_node_error)?.is_some() {
+                    return Err(RelayWarning::usage_missing().into_failure());
+                }
             }
             self.warn(RelayWarning::usage_missing()).await?;
         }

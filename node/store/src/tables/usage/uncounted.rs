@@ -35,7 +35,7 @@ pub async fn warn_of_uncounted_usage(
             continue;
         };
 
-        let rule_meters = meters_of_rule_budgets(rules, task, now);
+        let rule_meters = meters_of_rule_budgets(rules.limits_for(task, now));
         if !rule_meters.is_empty() || task.budget_task_id().is_some() {
             checks.push(check_task(sql, job, rule_meters, now));
         }
