@@ -37,11 +37,11 @@ export async function copyOfStore(root) {
 /** Starts today's binary on such a copy. */
 export async function open(root, options) {
   const store = await copyOfStore(root);
-  return startOn(path.join(root, store.url ? "postgres" : "sqlite"), store, options);
+  return startOn(path.join(root, store.url ? "postgres" : "sqlite"), { ...store, ...options });
 }
 
 /** Starts it on a store, with what was recorded in the folder `kind`, and at the time of that recording. */
-export async function startOn(kind, { url, dataDir }, { closed } = {}) {
+export async function startOn(kind, { url, dataDir, closed }) {
   const who = await read(path.join(kind, "who.json"));
   const told = path.join(kind, "answers.json");
   const answers = await read(told);

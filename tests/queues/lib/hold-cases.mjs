@@ -97,18 +97,12 @@ export const HOLD_CASES = {
     const { data } = await retry(STEP);
     const { status, hold } = await fleet.show(task);
     assert.deepEqual([status, hold], ["cancelled", undefined]);
-    const second = await claimAs(fleet, agent, "new");
+    const second = await claimAs(fleet, agent, "old");
     assert.equal(second.task.id, data.id);
     assert.notEqual(second.key_seed, first.key_seed);
 
     // The retry can be held and retried in the same way.
-    await fleet.ok(agent, `POST /${data.id}/release`, {
-      attempt: second.attempt,
-      records: [record(1, STEP)],
-      sleep_ms: 0,
-    });
-    const { attempt } = await claimAs(fleet, agent, "newer");
-    await fleet.ok(agent, `PUT /${data.id}/fail`, { attempt, error: MISMATCH, diverged: true });
+    await holdClaimed(fleet, agent, second);
     assert.ok((await fleet.show(data)).hold);
     assert.equal((await fleet.ok(fleet.client, `POST /${data.id}/retry`, { from: STEP }, far)).retry_of, data.id);
   },
