@@ -29,13 +29,13 @@ const READERS = {
   ],
   "AI SDK": ({ capability }, id) => [`/ai-sdk/${capability}`, { id, messages: [message] }],
   "AG-UI": ({ capability }, threadId) => [`/ag-ui/${capability}`, { threadId, runId: "r", messages: [message] }],
-  A2A: ({ capability }) => [
+  A2A: ({ capability }, messageId) => [
     `/a2a/${capability}`,
     {
       jsonrpc: "2.0",
       id: 1,
       method: "SendStreamingMessage",
-      params: { message: { messageId: "m", parts: [{ text: "hi" }] } },
+      params: { message: { messageId, parts: [{ text: "hi" }] } },
     },
   ],
   OpenAI: ({ capability }) => ["/openai/v1/chat/completions", { model: capability, messages: [message], stream: true }],

@@ -5,7 +5,7 @@ import { test } from "node:test";
 import { act, Chat } from "../harness/conversations.mjs";
 import { onQueues } from "../harness/queues.mjs";
 import { until } from "../harness/server.mjs";
-import { Doors, uuid } from "./lib/doors.mjs";
+import { a2aMessage, artifactText, Doors, uuid } from "./lib/doors.mjs";
 import { doorsOf, withWorker } from "./lib/world.mjs";
 
 const world = onQueues();
@@ -142,6 +142,18 @@ test("a resent A2A message makes no second task, steers once, and answers no lat
   await act(worker, "release", claim, { questions: [{ id: "ok", kind: "approval" }] });
   await send(steering);
   assert.equal((await fleet.show({ id })).questions.length, 1);
+});
+
+test("a repeated A2A message whose id is no UUID is refused, unless it names its context or has other content", async () => {
+  const { doors, worker } = await setUp();
+  const a2a = await doors.a2a();
+  const send = (text, fields) => a2a.sendMessage(a2aMessage(text, { messageId: "1", ...fields }));
+
+  const first = await send("pay");
+  await assert.rejects(send("pay"), new RegExp(`already created the task ${first.id}`));
+  assert.equal((await send("pay", { contextId: first.contextId })).id, first.id);
+  assert.equal(artifactText((await send("other")).artifacts[0]), "1: other");
+  assert.equal(worker.claims.length, 2);
 });
 
 test("an MCP client is told of a late answer, and a repeated answer does not reach the next question", async () => {

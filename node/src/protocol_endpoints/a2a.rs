@@ -14,7 +14,7 @@ use futures_util::{StreamExt, stream};
 use http::header::{CONTENT_TYPE, HeaderValue};
 use muster_actors::ports::store::{PageRequest, TaskFilter};
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
-use muster_protocol::base::ids::{ConversationId, TaskId};
+use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::json::Json;
 use muster_protocol::protocol_endpoints::a2a::A2A;
 use muster_protocol::protocol_endpoints::a2a::encoder::TaskEncoder;
@@ -221,12 +221,10 @@ async fn send_turn(
     call: &SendCall,
 ) -> Result<(ResponseStart, A2aTaskView), Refusal> {
     let environment = &client.app.core.environment;
-    let context = call.context_id.clone().unwrap_or_else(|| {
-        let new_id = || ConversationId::new(environment.now(), environment.id_entropy());
-        call.derived_context_id(target)
-            .unwrap_or_else(new_id)
-            .to_string()
-    });
+    let context = call
+        .context_id
+        .clone()
+        .unwrap_or_else(|| call.derived_context_id(target).to_string());
     client.conversation_id(&context, "contextId")?;
     let (start, turn) = client
         .send_turn(target, &context, call.to_turn_request())
@@ -240,6 +238,7 @@ async fn send_turn(
             call.history_length,
         ),
         None => {
+            call.check_is_resend(start.task_id)?;
             load_view(
                 client,
                 &client.get_task(start.task_id).await?,

@@ -211,23 +211,31 @@ impl SendCall {
     }
 
     /// Returns the context id for a message that names no context. A message that is resent with the
-    /// same options gets the same id, and therefore finds its task. Returns `None` unless `messageId`
-    /// is a UUID, because scripts often send a constant id such as "1".
+    /// same options gets the same id, and therefore finds its task.
     #[must_use]
-    pub fn derived_context_id(&self, target: &TaskTarget) -> Option<ConversationId> {
-        uuid::Uuid::try_parse(self.message.id()).ok()?;
-
+    pub fn derived_context_id(&self, target: &TaskTarget) -> ConversationId {
         let target = match target {
             TaskTarget::Capability(capability) => capability.as_bytes(),
             TaskTarget::Agent(agent) => agent.as_bytes().as_slice(),
         };
         let message = Json::from_value(&self.message);
         let options = Json::from_value(&self.options);
-        Some(ConversationId::from_bytes(derive_id(&[
-            target,
-            message.as_bytes(),
-            options.as_bytes(),
-        ])))
+        ConversationId::from_bytes(derive_id(&[target, message.as_bytes(), options.as_bytes()]))
+    }
+
+    /// Fails unless this message, which equals the one that created `earlier_task`, is certainly a
+    /// resend. Scripts often send a constant id such as "1". Without a context, such a message may
+    /// ask for new work, or come from another of the caller's users.
+    pub fn check_is_resend(&self, earlier_task: TaskId) -> Result<(), Refusal> {
+        if self.context_id.is_some() || uuid::Uuid::try_parse(self.message.id()).is_ok() {
+            return Ok(());
+        }
+
+        Err(Refusal::invalid(format!(
+            "a message with this `messageId` and content has already created the task {earlier_task}. \
+             Read that task with GetTask, or send a new `messageId` to start another task. If \
+             `messageId` is a UUID, a resent message returns its task"
+        )))
     }
 
     /// Returns the key by which a task recognises a resent steering message.
