@@ -72,19 +72,26 @@ describe("hooks of hosted agents", { concurrency: true }, () => {
     assert.deepEqual(lines("hasty").sort(), ["onClose hasty 4321 bye true", "onConnect hasty", "onMessage hasty"]);
   });
 
-  test("a client that leaves while there is no host causes no hook", async (t) => {
+  test("a client that leaves while there is no host causes hooks only if it has sent a message", async (t) => {
     const own = await World.ofTest(t);
     assert.deepEqual(await (await own.host("hooks.mjs")).stop(), { code: 0, signal: null });
-    const socket = new WebSocket(`${own.server.ws}/agents/witness/room?_pk=impatient`);
-    await once(socket, "open");
-    socket.send("anybody?");
-    socket.close();
-    await once(socket, "close");
-    own.connect("witness", "room", { id: "patient" });
+    async function visit(id, message) {
+      const socket = new WebSocket(`${own.server.ws}/agents/witness/room?_pk=${id}`);
+      await once(socket, "open");
+      if (message) socket.send(message);
+      socket.close();
+      await once(socket, "close");
+    }
+
+    await visit("silent");
+    await visit("gone", "anybody?");
+    await visit("back", "anybody?");
+    const reconnected = own.connect("witness", "room", { id: "back" });
     await own.host("hooks.mjs");
-    await own.logged("onConnect patient");
-    assert.doesNotMatch(own.hosting.logs, /impatient/);
-    await until("the node logs the loss", () => own.server.logs.includes("dropped the messages of a client"));
+    for (const line of ["onMessage gone", "onClose gone", "onMessage back"]) await own.logged(line);
+    await until("the reconnected client is greeted", () => reconnected.identified);
+    assert.doesNotMatch(own.hosting.logs, /silent/);
+    assert.doesNotMatch(own.server.logs, /dropped the messages/);
   });
 
   test("a quiet instance sleeps and wakes with its connections' state and tags, unless it is kept alive", async () => {

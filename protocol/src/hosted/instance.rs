@@ -18,6 +18,7 @@
 //! * `unapplied_frames`: the host's frames that wait for a write to the store
 //! * `start_attempts`: the search for a host
 //! * `store_access`: the store operation in progress
+//! * `departed`: the clients that left before the instance could start
 //! * `dispatch` and `rejection`: sending events to the host, or failing them
 //! * `host_frames`: applying the host's frames
 //! * `effects`: the actions that the caller must perform
@@ -36,6 +37,7 @@
 
 mod clients;
 mod connection_ids;
+mod departed;
 mod dispatch;
 mod dormant;
 mod effects;
@@ -141,7 +143,7 @@ pub enum InstanceEffect {
     /// close the socket later, when the node is back. The socket must not stay open, because the
     /// agent's code has been told that the client left.
     DisconnectClient(NodeKey, u64),
-    /// Log that a client's messages were dropped, because it left before the instance could accept it.
+    /// Log that a client's messages were dropped, because it left and the instance could not take them.
     ReportDroppedMessages,
 }
 

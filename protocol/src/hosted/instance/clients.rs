@@ -20,6 +20,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use smol_str::SmolStr;
 
 use super::connection_ids::ConnectionIds;
+use super::departed::DepartedClients;
 use super::effects::InstanceEffects;
 use crate::base::idempotency::{self, Hash};
 use crate::base::json::Json;
@@ -69,6 +70,7 @@ pub(super) struct InstanceClients {
     /// values, but most instances have only one client.
     by_id: BTreeMap<u64, Box<InstanceClient>>,
     pub connection_ids: ConnectionIds,
+    pub departed: DepartedClients,
     /// The clients whose sockets are not being read, because the event queue is full.
     paused: BTreeSet<u64>,
     /// The clients that need to be sent the current state.
@@ -188,7 +190,19 @@ impl InstanceClients {
         if let Some(client) = self.by_id.remove(&client_id) {
             self.connection_ids.remove(client_id, &client.profile);
         }
+        self.departed.remove(client_id);
         self.paused.remove(&client_id);
+    }
+
+    /// Returns whether a new client must wait until the agent's code has got the messages of a
+    /// departed client with the same connection id.
+    pub fn wait_for_departed(&mut self, newcomer: u64) -> bool {
+        match self.by_id.get(&newcomer) {
+            Some(client) if !client.is_announced => {
+                self.departed.hold_back(newcomer, &client.profile.id)
+            }
+            _ => false,
+        }
     }
 
     /// Pings the anonymous clients that a new client would replace, because they have its connection
@@ -535,6 +549,7 @@ impl InstanceClients {
         }
 
         self.connection_ids = ConnectionIds::default();
+        self.departed = DepartedClients::default();
         self.stale.clear();
         self.unreachable.clear();
         self.state_resends.clear();

@@ -39,6 +39,9 @@ use crate::wire::websocket::CloseCode;
 const ENVELOPE_BYTES: usize = 1_024;
 /// The id of a call is limited in size, because every chunk of the response repeats it.
 const CALL_ID_BYTES_MAX: usize = 256;
+/// How long the messages of a client that has left wait for the instance to start. No socket holds
+/// them any more, so without a limit they would stay in memory for as long as there is no host.
+const DEPARTED_WAIT_MS: u64 = 300_000;
 
 /// Queues, sends and rejects an instance's events. It borrows the fields of the instance that are
 /// needed for this.
@@ -110,7 +113,6 @@ impl InstanceEventDispatcher<'_> {
         close_event: SequencedEvent,
         is_start_blocked: bool,
     ) {
-        let is_blocked = is_start_blocked || self.is_queue_full();
         let Some(client) = self
             .clients
             .get_mut(client_id)
@@ -119,21 +121,24 @@ impl InstanceEventDispatcher<'_> {
             return;
         };
         client.has_left = true;
+        let is_announced = client.is_announced;
         let connection_id = client.profile.id.clone();
 
-        // Messages that a client sent just before it disconnected are normally still delivered. But
-        // the instance may be unable to handle events right now. In that case, a client that the
-        // agent's code has never seen is forgotten, together with its messages.
-        if !client.is_announced && is_blocked {
-            let dropped = self
-                .queue
-                .extract(|queued| queued.source.is_client(client_id));
-            let is_connect =
-                |queued: &QueuedInstanceEvent| matches!(queued.event, InstanceEvent::Connect(_));
-            if !dropped.iter().all(is_connect) {
-                self.effects.push(InstanceEffect::ReportDroppedMessages);
+        // Messages that a client sent just before it disconnected are still delivered. But clients
+        // that have left cannot be paused, so new ones must not add to a full queue.
+        if !is_announced && self.is_queue_full() {
+            return self.forget_client(client_id);
+        }
+        if !is_announced && is_start_blocked {
+            if !self.queue.has_message_from(client_id) {
+                return self.forget_client(client_id);
             }
-            return self.clients.remove(client_id, self.effects);
+
+            let expires_ms = self.now_ms.saturating_add(DEPARTED_WAIT_MS);
+            self.queue.expire_connect_at(client_id, expires_ms);
+            self.clients
+                .departed
+                .insert(client_id, connection_id.clone());
         }
 
         for (event_id, queued) in &self.run.in_flight {
@@ -147,6 +152,17 @@ impl InstanceEventDispatcher<'_> {
         let source = InstanceEventSource::Client(client_id, close_event.seq);
         self.enqueue(source, close_event.event, None, close_event.is_redelivery);
         self.resume_newcomers(&connection_id);
+    }
+
+    /// Removes a client that has left, together with its events. The agent's code is not told.
+    fn forget_client(&mut self, client_id: u64) {
+        let dropped = self
+            .queue
+            .extract(|queued| queued.source.is_client(client_id));
+        if dropped.iter().any(QueuedInstanceEvent::is_client_message) {
+            self.effects.push(InstanceEffect::ReportDroppedMessages);
+        }
+        self.clients.remove(client_id, self.effects);
     }
 
     /// Tries again to connect the clients that wait for the holder of this connection id.
@@ -255,6 +271,11 @@ impl InstanceEventDispatcher<'_> {
             .saturating_add(uncounted);
 
         while self.run.in_flight.len() < in_flight_max {
+            // Each client's events go to the front of the queue, so this keeps the clients' order.
+            for client_id in self.clients.departed.take_released().into_iter().rev() {
+                self.queue.restore_deferred(client_id);
+            }
+
             let Some(queued) = self.queue.pop() else {
                 return;
             };
@@ -298,11 +319,14 @@ impl InstanceEventDispatcher<'_> {
 
     fn dispatch_client_event(&mut self, client_id: u64, seq: u64, mut queued: QueuedInstanceEvent) {
         // The host of a Cloudflare project never replaces a connection.
-        let may_replace = matches!(queued.event, InstanceEvent::Connect(_))
+        let may_replace = queued.is_connect()
             && self
                 .run
                 .class()
                 .is_some_and(|class| !class.closes_clients_on_interruption);
+        if may_replace && self.clients.wait_for_departed(client_id) {
+            return self.queue.defer(client_id, queued);
+        }
         if may_replace
             && self
                 .clients
@@ -423,9 +447,27 @@ impl InstanceEventDispatcher<'_> {
         failure: InstanceFailure,
         message: &'static str,
     ) {
-        for queued in self.queue.extract(predicate) {
+        let rejected = self.queue.extract(predicate);
+        // A client that has left cannot be told about the rejection.
+        let is_lost = |queued: &QueuedInstanceEvent| {
+            queued.is_client_message() && self.has_sender_left(queued)
+        };
+        if rejected.iter().any(is_lost) {
+            self.effects.push(InstanceEffect::ReportDroppedMessages);
+        }
+
+        for queued in rejected {
             self.reject(&queued, failure, message.into());
         }
+    }
+
+    fn has_sender_left(&self, queued: &QueuedInstanceEvent) -> bool {
+        let InstanceEventSource::Client(client_id, _) = queued.source else {
+            return false;
+        };
+        self.clients
+            .get(client_id)
+            .is_some_and(|client| client.has_left)
     }
 
     pub fn reject_expired(&mut self, is_waiting_for_host: bool) {
@@ -441,6 +483,17 @@ impl InstanceEventDispatcher<'_> {
         };
         let is_expired =
             |queued: &QueuedInstanceEvent| queued.expires_ms.is_some_and(|at_ms| now_ms >= at_ms);
+
+        // A `connect` event expires only if its client has left.
+        let expired_connects = self
+            .queue
+            .extract(|queued| queued.is_connect() && is_expired(queued));
+        for queued in expired_connects {
+            if let InstanceEventSource::Client(client_id, _) = queued.source {
+                self.forget_client(client_id);
+            }
+        }
+
         self.reject_queued(is_expired, InstanceFailure::NotRun, message);
     }
 

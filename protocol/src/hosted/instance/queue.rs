@@ -43,6 +43,19 @@ pub(super) struct QueuedInstanceEvent {
 }
 
 impl QueuedInstanceEvent {
+    pub const fn is_connect(&self) -> bool {
+        matches!(self.event, InstanceEvent::Connect(_))
+    }
+
+    /// Returns whether a client sent the event over its socket.
+    pub const fn is_client_message(&self) -> bool {
+        matches!(self.source, InstanceEventSource::Client(..))
+            && !matches!(
+                self.event,
+                InstanceEvent::Connect(_) | InstanceEvent::Closed(_)
+            )
+    }
+
     fn size_bytes(&self) -> usize {
         self.event.size_bytes()
             + self
@@ -82,6 +95,25 @@ impl InstanceEventQueue {
     /// Returns the start parameters of the first queued event that has any.
     pub fn props(&self) -> Option<&Json> {
         self.ready.iter().find_map(|queued| queued.props.as_ref())
+    }
+
+    pub fn has_message_from(&self, client_id: u64) -> bool {
+        let deferred = self.deferred.values().flatten();
+        self.ready
+            .iter()
+            .chain(deferred)
+            .any(|queued| queued.source.is_client(client_id) && queued.is_client_message())
+    }
+
+    /// Makes a client's `connect` event expire at this time.
+    pub fn expire_connect_at(&mut self, client_id: u64, at_ms: u64) {
+        let deferred = self.deferred.values_mut().flatten();
+        for queued in self.ready.iter_mut().chain(deferred) {
+            if queued.source.is_client(client_id) && queued.is_connect() {
+                queued.expires_ms = Some(at_ms);
+            }
+        }
+        self.due_ms = Some(self.due_ms.map_or(at_ms, |due_ms| due_ms.min(at_ms)));
     }
 
     fn add_to_totals(&mut self, queued: &QueuedInstanceEvent) {

@@ -131,8 +131,39 @@ fn who_waits_in_vain_is_told_and_leaves_nothing() {
     world.come_to_rest();
     assert_eq!((world.now_ms, world.pages[&1].heard.len()), (25_000, 1));
     world.happen(1, InstanceEvent::Closed(ConnectionClose::abnormal()));
-    world.settle();
+    world.come_to_rest();
+    assert_eq!((world.now_ms, world.reported_drops), (325_000, 1));
     assert!(world.instance.can_be_dropped());
+}
+
+#[test]
+fn clients_that_left_before_the_start_are_heard_before_their_successor_connects() {
+    let mut world = world(0);
+    world.has_hosts = false;
+    for client in [1, 2] {
+        world.connect_with_id(client, "friend");
+        world.say(client, "anybody?");
+        world.happen(client, InstanceEvent::Closed(ConnectionClose::abnormal()));
+    }
+    world.connect_with_id(3, "friend");
+    world.settle();
+
+    world.has_hosts = true;
+    world.give(InstanceInput::HostsChanged);
+    world.store_answers();
+    let mut events = Vec::new();
+    while let Some(frame) = world.host.as_ref().unwrap().frames.front() {
+        if let Some(client) = frame["c"].as_u64() {
+            events.push(format!("{} {client}", frame["t"].as_str().unwrap()));
+        }
+        world.host_acts();
+    }
+
+    assert_eq!(
+        events.join(", "),
+        "connect 1, message 1, closed 1, connect 2, message 2, closed 2, connect 3"
+    );
+    assert_eq!((world.instance.clients.len(), world.reported_drops), (1, 0));
 }
 
 #[test]

@@ -41,6 +41,7 @@ pub struct World {
     pub has_hosts: bool,
     pub stored: (u64, Option<Json>),
     pub saves: usize,
+    pub reported_drops: usize,
     pub pages: BTreeMap<u64, Page>,
     pub responses: Vec<ResponsePart>,
     job: Option<InstanceStoreOperation>,
@@ -99,6 +100,7 @@ impl World {
             has_hosts: true,
             stored: (0, Some(Json::from_value(&0))),
             saves: 0,
+            reported_drops: 0,
             pages: BTreeMap::new(),
             responses: Vec::new(),
             job: None,
@@ -159,9 +161,9 @@ impl World {
                 InstanceEffect::DisconnectClient(_, client) => {
                     self.page(client).closed = Some(1012)
                 }
+                InstanceEffect::ReportDroppedMessages => self.reported_drops += 1,
                 InstanceEffect::FindHost
                 | InstanceEffect::CancelHostSearch
-                | InstanceEffect::ReportDroppedMessages
                 | InstanceEffect::Call(..) => {}
             }
         }
