@@ -191,6 +191,36 @@ describe("clients", () => {
     assert.deepEqual(worker.all("task.assigned"), []);
   });
 
+  // A client of 2025-11-25 gives up with a notification, and one of 2026-07-28 closes its connection.
+  for (const options of [{}, { versionNegotiation: { mode: "auto" } }]) {
+    test(`an MCP client that gives up and calls again joins its task, with ${JSON.stringify(options)}`, async () => {
+      const fleet = await world.fleet();
+      const doors = await doorsOf(fleet);
+      const worker = await fleet.worker({ slots: 9 });
+      const { client } = await doors.mcp({ options });
+      const pay = (signal) => client.callTool({ name: doors.target, arguments: { text: "pay" } }, { signal });
+      const complete = (claim, output) => act(worker, "complete", claim, { output });
+
+      const impatience = new AbortController();
+      const abandoned = assert.rejects(pay(impatience.signal));
+      const claim = await worker.next();
+      impatience.abort();
+      await abandoned;
+
+      // Of two more calls, one joins the first task, and the other is new work.
+      const calls = [pay(), pay()];
+      await complete(await worker.next(), "second");
+      await complete(claim, "first");
+      const results = (await Promise.all(calls)).map(({ content }) => content.map(({ text }) => text).join(" "));
+      assert.match(results.sort().join("|"), /^first Note: an identical call was interrupted.*\|second$/);
+
+      const again = pay();
+      await complete(await worker.next(), "third");
+      assert.equal((await again).content[0].text, "third");
+      assert.deepEqual(worker.all("task.assigned"), []);
+    });
+  }
+
   test("an AI SDK client is told if its decision came after a different one, or after the task's end", async () => {
     const { doors, fleet, worker } = await setUp("ada");
     async function ignoredAfter(closeQuestion, isApproved) {

@@ -44,7 +44,7 @@ pub struct TaskCancellation {
 }
 
 impl TaskCancellation {
-    /// Marks a task whose request has lost its connection, and which is about to be cancelled.
+    /// Marks a task whose request has lost its connection, so that a repeat can take the task over.
     /// `mark` identifies that request.
     pub async fn mark_abandoned(&self, mark: [u8; 16], task: TaskId) -> Result<(), Refusal> {
         Ok(self.context.store.mark_abandoned(mark, task).await?)

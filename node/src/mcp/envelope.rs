@@ -10,6 +10,7 @@ use http::header::{CONTENT_TYPE, HeaderValue};
 use http::{Request, Response, StatusCode};
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::json::{Json, is_nested_deeper_than, without_lone_surrogates};
+use rmcp::model::RequestId;
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::value::RawValue;
 
@@ -190,6 +191,23 @@ pub(super) fn tool_call(body: &[u8]) -> Option<(String, &RawValue)> {
     let call: ToolCallParams<'_> = serde_json::from_str(envelope.params?.get()).ok()?;
     let name = serde_json::from_str(call.name?.get()).ok()?;
     Some((name, call.arguments?))
+}
+
+/// Returns the id of the request that the body cancels, if the body is a `notifications/cancelled`.
+pub(super) fn cancelled_request_id(body: &[u8]) -> Option<RequestId> {
+    #[derive(Deserialize)]
+    #[serde(rename_all = "camelCase")]
+    struct CancelledParams {
+        request_id: RequestId,
+    }
+
+    let envelope: JsonRpcMessage<'_> = serde_json::from_slice(body).ok()?;
+    if envelope.method.as_deref() != Some("notifications/cancelled") {
+        return None;
+    }
+
+    let params: CancelledParams = serde_json::from_str(envelope.params?.get()).ok()?;
+    Some(params.request_id)
 }
 
 /// The raw id of a validated request.

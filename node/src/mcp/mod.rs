@@ -11,6 +11,7 @@
 //! An agent is the account of a program, and a capability is a named kind of work that agents
 //! offer.
 
+mod abandoned_calls;
 pub mod arguments;
 mod client_tools;
 mod endings;

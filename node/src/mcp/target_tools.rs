@@ -30,6 +30,7 @@ use rmcp::service::RequestContext;
 use rmcp::{ErrorData, RoleServer, ServerHandler};
 use serde::de::DeserializeOwned;
 
+use super::abandoned_calls::OpenCalls;
 use super::envelope;
 use crate::panic_guard::catch_panic;
 use crate::protocol_endpoints::client::{EndpointClient, ResponseStart, is_too_late};
@@ -48,6 +49,7 @@ const TOOLS_TTL_MS: u64 = 60_000;
 pub(super) struct TargetToolCaller {
     pub client: Arc<EndpointClient>,
     pub targets: Vec<String>,
+    pub open_calls: Arc<OpenCalls>,
 }
 
 impl TargetToolCaller {
@@ -194,13 +196,28 @@ async fn answer_with_text(
 }
 
 async fn call_target(
-    client: &Arc<EndpointClient>,
+    caller: &TargetToolCaller,
     target: &str,
     raw_arguments: &Object,
     context: &RequestContext<RoleServer>,
 ) -> Result<CallToolResponse, Refusal> {
     let arguments = ToolCallArguments::parse(raw_arguments)?;
-    let start = Box::pin(start_call(client, target, &arguments, raw_arguments)).await?;
+    let client = &caller.client;
+    let call = caller
+        .open_calls
+        .begin(client, target, raw_arguments, context);
+    let asks_for_new_task = arguments.task_id.is_none();
+    let earlier_start = if asks_for_new_task {
+        Box::pin(call.take_over_task(arguments.conversation.as_deref())).await?
+    } else {
+        None
+    };
+
+    let has_taken_over = earlier_start.is_some();
+    let start = match earlier_start {
+        Some(start) => start,
+        None => Box::pin(start_call(client, target, &arguments, raw_arguments)).await?,
+    };
     let task_id = start.task_id;
     let is_text_ignored = arguments.task_id.is_some()
         && arguments.text.is_some()
@@ -208,6 +225,9 @@ async fn call_target(
     let complete = |mut result| -> Result<CallToolResponse, Refusal> {
         if is_text_ignored {
             result = mcp::with_ignored_text_note(result);
+        }
+        if has_taken_over {
+            result = mcp::with_earlier_call_note(result);
         }
         Ok(CallToolResponse::Complete(to_rmcp_type(&result)?))
     };
@@ -224,13 +244,17 @@ async fn call_target(
         WAIT_MAX
     };
     let deadline = async {
-        _ = tokio::time::timeout(wait_max, context.ct.cancelled()).await;
+        _ = tokio::time::timeout(wait_max, call.wait_until_abandoned()).await;
     };
 
-    let output = match TaskStreamReader::new(client.clone(), start, SilentEncoder)
+    let waited = TaskStreamReader::new(client.clone(), start, SilentEncoder)
         .wait_for_output(deadline)
-        .await
-    {
+        .await;
+    if asks_for_new_task {
+        Box::pin(call.mark_task_if_abandoned(task_id)).await;
+    }
+
+    let output = match waited {
         // The task keeps running, and the client can wait for it on another node.
         Err(refusal) if refusal.code.retryable() => {
             return match supports_tasks {
@@ -305,13 +329,14 @@ impl ServerHandler for TargetTools {
         request: CallToolRequestParams,
         context: RequestContext<RoleServer>,
     ) -> Result<CallToolResponse, ErrorData> {
-        let (TargetToolCaller { client, targets }, arguments, span) = transport_context(&context)?;
-        let target = mcp::target_of(targets, &request.name).ok_or_else(|| {
+        let (caller, arguments, span) = transport_context(&context)?;
+        let target = mcp::target_of(&caller.targets, &request.name).ok_or_else(|| {
             ErrorData::invalid_params(format!("unknown tool {}", request.name), None)
         })?;
         let arguments = Object::from_json(arguments.as_ref().map(|arguments| &arguments.0));
         let span = span.with_trace(context.meta.get_traceparent().and_then(TraceParent::parse));
-        let called = run_in_span(span, call_target(client, target, &arguments, &context)).await;
+        let calling = Box::pin(call_target(caller, target, &arguments, &context));
+        let called = run_in_span(span, calling).await;
         called.or_else(|refusal| {
             to_rmcp_type(&mcp::error_result(&refusal))
                 .map(CallToolResponse::Complete)

@@ -21,12 +21,14 @@ use rmcp::transport::streamable_http_server::StreamableHttpService;
 use rmcp::transport::streamable_http_server::session::never::NeverSessionManager;
 use tokio_util::sync::CancellationToken;
 
+use super::abandoned_calls::OpenCalls;
 use super::envelope::{self, JsonRpcKind, McpGeneration};
 use super::target_tools::{TargetToolCaller, TargetTools};
 use super::{
     McpServer, SESSION_ID_HEADER, events_in, generation_of, response_format, service_config,
 };
 use crate::http::api_response::ApiRejection;
+use crate::http::connection_info::ClientDisconnected;
 use crate::http::endpoint::boxed;
 use crate::http::event_stream;
 use crate::http::route_options::{EndingRoute, RequestDuration, RouteOptions};
@@ -49,6 +51,7 @@ pub(super) fn routes(routes: Routes, mcp: &Arc<McpServer>) -> Routes {
     let config = config.with_sse_keep_alive(Some(KEEP_ALIVE.interval));
     let service = Service::new(|| Ok(TargetTools), Arc::default(), config);
     let mcp = mcp.clone();
+    let open_calls = Arc::new(OpenCalls::default());
     let handler = move |client: EndpointClient,
                         Id(targets): Id<String>,
                         head: Parts,
@@ -64,6 +67,7 @@ pub(super) fn routes(routes: Routes, mcp: &Arc<McpServer>) -> Routes {
         let caller = TargetToolCaller {
             client: Arc::new(client),
             targets,
+            open_calls,
         };
         let mut response =
             Box::pin(serve(&service, caller, Request::from_parts(head, body))).await?;
@@ -121,6 +125,18 @@ async fn serve(
     if kind == JsonRpcKind::Initialize {
         caller.require_targets().await?;
     }
+    // Without sessions, rmcp ignores a cancellation.
+    if kind == JsonRpcKind::Other
+        && let Some(request_id) = envelope::cancelled_request_id(request.body())
+    {
+        caller.open_calls.cancel(&client, &request_id);
+    }
+
+    // Only a tool call ends with its connection. Other requests are quick, and take effect anyway.
+    let hung_up = match request.extensions().get::<ClientDisconnected>() {
+        Some(ClientDisconnected(token)) if kind == JsonRpcKind::Call => token.clone(),
+        _ => CancellationToken::new(),
+    };
 
     // The request's extensions hold permits that count against the caller's limits on requests and
     // memory. A tool call may wait for a long time, and must not hold those permits while it waits.
@@ -131,11 +147,15 @@ async fn serve(
         .insert((caller, arguments, Span::current()));
     request.headers_mut().remove(SESSION_ID_HEADER);
 
-    let response = response_format::convert_response(
-        service.handle(request.map(Full::new)).await.map(Body::new),
-        format,
-    )
-    .await;
+    // The router lets a handler run on after a disconnect. But rmcp tells a call that its client
+    // has gone only if this future, or later the response's body, is dropped.
+    let handling = Box::pin(async {
+        let response = service.handle(request.map(Full::new)).await;
+        response_format::convert_response(response.map(Body::new), format).await
+    });
+    let Some(response) = hung_up.run_until_cancelled(handling).await else {
+        return Err(Refusal::invalid("the client has closed the connection"));
+    };
     if !response_format::is_stream(response.headers()) {
         return Ok(response);
     }

@@ -350,6 +350,17 @@ pub fn call_result(task_id: TaskId, output: &TaskOutput, respondent: Respondent)
 #[must_use]
 pub fn with_ignored_text_note(result: Object) -> Object {
     let note = "Note: the text of this call had no effect, because the task was not waiting for that answer.";
+    with_note(result, note)
+}
+
+/// Tells the client that its call has taken over the task of an earlier call.
+#[must_use]
+pub fn with_earlier_call_note(result: Object) -> Object {
+    let note = "Note: an identical call was interrupted earlier. This call continued its task, and did not start another.";
+    with_note(result, note)
+}
+
+fn with_note(result: Object, note: &str) -> Object {
     let mut content = result.objects("content");
     content.push(object! { "type": "text", "text": note });
     result.with("content", &content)

@@ -148,11 +148,11 @@ export class Doors {
     return { model: this.target, messages: userSays(...texts) };
   }
 
-  /** With `tasks` it speaks 2026-07-28 and has that extension; otherwise 2025-11-25. */
-  async mcp({ tasks: hasTasks } = {}) {
+  /** With `tasks` it speaks 2026-07-28 and has that extension; otherwise it has the client's `options`. */
+  async mcp({ tasks: hasTasks, options = {} } = {}) {
     const tasks = new TasksClientExtension();
     const modern = { extensions: [tasks], capabilities: { elicitation: {} }, versionNegotiation: { mode: "auto" } };
-    const client = new Client({ name: "test", version: "1" }, hasTasks ? modern : {});
+    const client = new Client({ name: "test", version: "1" }, hasTasks ? modern : options);
     await client.connect(
       new StreamableHTTPClientTransport(new URL(`${this.url}/mcp/tools/${this.target}`), {
         requestInit: { headers: this.headers },
