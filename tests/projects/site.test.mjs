@@ -18,6 +18,7 @@ import { sleep, until } from "../harness/server.mjs";
 import { sized } from "../harness/size.mjs";
 
 const SITE = path.join(import.meta.dirname, "site");
+const DIARY = path.join(import.meta.dirname, "diary");
 const SLEEPY = { args: ["--sleep-after-ms", "100"] };
 
 async function copyWith(world, files) {
@@ -242,6 +243,44 @@ describe("a project's objects", { concurrency: true }, () => {
     assert.match(warning, /If Muster's Agent hosts this class next/);
     assert.equal((await assign("unused")).warning, undefined);
   });
+
+  const KINDS = {
+    "a Cloudflare project": (world) => world.hostProject(DIARY),
+    "Muster's Agent class": (world) => world.host(path.join(DIARY, "agent.mjs")),
+  };
+  for (const [former, next] of [Object.keys(KINDS), Object.keys(KINDS).reverse()]) {
+    test(`an instance with a state or schedules from ${former} does not start on ${next}`, async (t) => {
+      const world = await World.ofTest(t);
+      const diary = async (name, method) => (await world.fetch(`diary/${name}?do=${method}`)).json();
+      const handOver = async (kind) => {
+        await world.hosting.stop();
+        await becomes(async () => (await showClass(world, "diary")).hosts, 0);
+        const handover = { token: world.server.adminToken, body: { owner_id: world.owner.id } };
+        await world.server.ok("PUT", "/api/v1/admin/agent-classes/diary", handover);
+        await KINDS[kind](world);
+      };
+
+      await KINDS[former](world);
+      const calls = {
+        state: ["write", "clearSchedules"],
+        schedules: ["write", "clearState"],
+        cleared: ["write", "clearState", "clearSchedules"],
+      };
+      for (const [name, methods] of Object.entries(calls)) for (const method of methods) await diary(name, method);
+
+      await handOver(next);
+      assert.deepEqual(await diary("cleared", "read"), [null, 0]);
+      for (const name of ["state", "schedules"]) {
+        const refusal = new RegExp(`diary/${name}: .* it has (a )?${name}.* from ${former}`);
+        diary(name, "read").catch(() => undefined);
+        await until(`the host names the ${name}`, () => refusal.test(world.hosting.logs));
+      }
+
+      await handOver(former);
+      assert.deepEqual(await diary("state", "read"), [{ entry: "kept" }, 0]);
+      assert.deepEqual(await diary("schedules", "read"), [null, 1]);
+    });
+  }
 
   test("the host warns when a project turns the id of a named object into text", async (t) => {
     const world = await World.ofTest(t);

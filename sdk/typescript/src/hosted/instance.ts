@@ -12,6 +12,7 @@ import { findUncalledHook, type HostedClass } from "./classes.js";
 import { Clients } from "./clients.js";
 import type { Connection } from "./connection.js";
 import { type EventContext, eventContexts } from "./context.js";
+import { rejectProjectData } from "./foreign-data.js";
 import type { Frame, InstanceEvent, InstanceFrame, ListedConnection } from "./frames.js";
 import { handleRequest } from "./http.js";
 import { handleNotice, handleTask } from "./marketplace.js";
@@ -93,11 +94,13 @@ export class Instance extends InstanceRun {
     this.clients.restore(connections);
   }
 
-  protected start({ timers, props = this.services.options.props }: Frame<"start">): Promise<void> {
+  protected start({ state, pages, timers, props = this.services.options.props }: Frame<"start">): Promise<void> {
     return eventContexts.run({ instance: this }, async () => {
       const stopWatching = watchHook(this, "onStart", "The instance's clients and scheduled calls");
       try {
         if (timers) await this.timers.load();
+        if (pages) rejectProjectData(this, state, this.timers.list("schedule"));
+
         const agent = new this.hosted.Class(new AgentContext(this), this.services.env as never);
         const mistake = findUncalledHook(this.hosted, agent);
         if (mistake) return this.services.link.end(mistake);

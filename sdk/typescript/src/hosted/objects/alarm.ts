@@ -7,12 +7,12 @@
 // because the host then corrects it.
 
 import { setTimeout as sleep } from "node:timers/promises";
+import { ALARM_ID as ID, METADATA_TABLE } from "../foreign-data.js";
 import type { Frame, TimerEntry } from "../frames.js";
 import { watchTimer } from "../slow-timer.js";
 import { KeyValues } from "../sql/key-values.js";
 import type { ObjectRun } from "./object-run.js";
 
-const ID = "alarm";
 /** A handler that throws is retried six times. */
 const TIMER = { what: "schedule", id: ID, call: ID, attempts: 7, pause_ms: 2_000, pause_max_ms: 64_000 };
 const STORE_RETRY_MS = 500;
@@ -33,14 +33,11 @@ export class Alarm {
 
   constructor(run: ObjectRun) {
     this.#run = run;
-    this.#metadata = new KeyValues(() => run.database, "_cf_METADATA");
+    this.#metadata = new KeyValues(() => run.database, METADATA_TABLE);
   }
 
-  async load(hasTimers: boolean): Promise<void> {
-    const timers = hasTimers
-      ? ((await this.#run.ask({ what: "schedules", id: ID })) as { list: TimerEntry[] })
-      : undefined;
-    this.#timerAt = timers?.list[0]?.at;
+  load(timer: TimerEntry | undefined): void {
+    this.#timerAt = timer?.at;
     this.updateSoon();
   }
 
@@ -65,13 +62,6 @@ export class Alarm {
   }
 
   async fire({ entry, attempt, last, again }: Frame<"timer">): Promise<void> {
-    if (entry.id !== ID) {
-      return this.#run.log(
-        `The scheduled call to ${entry.call}() was skipped, because this class no longer extends \`Agent\` from ` +
-          "muster-agents. If you still need the call, schedule it again.",
-      );
-    }
-
     // Muster deletes the timer when this event ends.
     if (this.#timerAt === entry.at) this.#timerAt = undefined;
     const isDue = () => this.#metadata.get(ID) === entry.at;

@@ -5,7 +5,8 @@
 // `Actor` when it next needs one.
 
 import { setMaxListeners } from "node:events";
-import type { Frame, InstanceEvent, ListedConnection } from "../frames.js";
+import { rejectAgentData } from "../foreign-data.js";
+import type { Frame, InstanceEvent, ListedConnection, TimerEntry } from "../frames.js";
 import { requestOf, respond } from "../http.js";
 import type { Reply } from "../reply.js";
 import { InstanceRun, type HostServices, SLEEP_AFTER_MS } from "../run.js";
@@ -118,8 +119,15 @@ export class ObjectRun extends InstanceRun {
     for (const listed of connections) this.#connections.restore(listed);
   }
 
-  protected start({ timers = false }: Frame<"start">): Promise<void> {
-    return this.#alarm.load(timers);
+  protected async start({ state, timers }: Frame<"start">): Promise<void> {
+    const page = timers ? ((await this.ask({ what: "schedules", skip: 0 })) as { list: TimerEntry[] }) : { list: [] };
+    try {
+      rejectAgentData(this, state, page.list);
+    } catch (error) {
+      this.log(error);
+      throw error;
+    }
+    this.#alarm.load(page.list[0]);
   }
 
   protected handle(event: InstanceEvent): void {
