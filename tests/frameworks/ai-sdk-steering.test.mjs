@@ -253,6 +253,22 @@ test("usage that a callback has reported for a direct model call still exempts t
   assert.equal(result, 2);
 });
 
+test("usage that a step has reported before the first run still exempts the task in a replay", async () => {
+  const model = scriptedModel(({ results }) => [call("work"), say("Done.")][results.length]);
+  const tools = { work: { inputSchema: z.object({}), execute: () => "done" } };
+  async function handler(task) {
+    await task.step("report", () => task.use({ [task.text]: 1 }));
+    await task.approve("Go on?");
+    await run(task, { model, tools, stopWhen: isStepCount(5) });
+    return task.attempt;
+  }
+  comparison.server.serve(new Worker().task("reporting-first", handler));
+
+  const send = (meter) => comparison.server.run("reporting-first", meter, { budget: { cost: 9 }, answers: [true] });
+  assert.equal((await send("cost")).result, 2);
+  await assert.rejects(send("tokens"), { code: "usage_missing" });
+});
+
 test("a renamed agent reports its unused memory in the task's log, once", async () => {
   const { server } = comparison;
   const model = scriptedModel(() => say("Hi."));

@@ -184,6 +184,20 @@ def check_kind_of_report(comparison, run_agent):
     assert attempts == {1, 2}
 
 
+def check_report_before_the_first_run(comparison, run_agent):
+    """The attempt that reports the meter runs no agent, and the replay skips the report."""
+
+    async def handler(world, task):
+        meter = task.text.split()[1]
+        await task.step("report", lambda: task.use(**{meter: 1}))
+        await task.approve("Go on?")
+        assert task.attempt == 2
+        await run_agent(world, task, look)
+
+    assert send(comparison, handler, "silent tokens", budget={"tokens": 1000})[:2] == ("completed", 3)
+    assert send(comparison, handler, "silent cost", budget={"tokens": 1000})[:2] == ("usage_missing", 1)
+
+
 def log_of(comparison, outcome):
     server = comparison.server
     headers = {"authorization": f"Bearer {server._keys['MUSTER_KEY']}"}
@@ -225,5 +239,6 @@ BUDGET_CHECKS = [
     check_unknown_cost,
     check_no_cost_function,
     check_kind_of_report,
+    check_report_before_the_first_run,
     check_renamed_agent,
 ]

@@ -2,6 +2,7 @@
 //
 // A replay skips finished requests and tools. So for each limited kind of usage, two meters serve as *marks* for later
 // attempts: `<kind>_missing` says that a request has lacked it, and `<kind>_reported` that `task.use` has reported it.
+// A step that reports usage before any agent has run leaves no mark, but its record lists the meters.
 
 import { randomUUID } from "node:crypto";
 import { pathOf } from "../client/http/api.js";
@@ -14,6 +15,8 @@ import { fatalError } from "./errors.js";
 type Kind = "tokens" | "cost";
 
 interface Ledger {
+  /** The kinds that steps had reported when this attempt first needed the ledger. */
+  recorded: Set<Kind>;
   /** The kinds that a request of this attempt has lacked. */
   missing: Set<Kind>;
   /** The task's meters on the server. They are read once, when they are needed. */
@@ -41,10 +44,13 @@ const REMEDIES: Record<Kind, string> = {
 const ledgers = new WeakMap<Attempt, Ledger>();
 
 function ledgerOf(attempt: Attempt): Ledger {
-  const ledger = ledgers.get(attempt) ?? { missing: new Set() };
+  const ledger = ledgers.get(attempt) ?? { recorded: recordedKinds(attempt), missing: new Set() };
   ledgers.set(attempt, ledger);
   return ledger;
 }
+
+const recordedKinds = ({ replay }: Attempt): Set<Kind> =>
+  kindsOf([...replay.records.all()].flatMap((record) => record.state?.used ?? []));
 
 export const kindsOf = (meters: string[]): Set<Kind> =>
   KINDS.intersection(new Set(meters.map((meter) => (meter.endsWith("_tokens") ? "tokens" : meter))));
@@ -65,7 +71,7 @@ export async function storeMarks(attempt: Attempt): Promise<Kind[]> {
   const markedAs = (mark: string): Set<Kind> => new Set([...KINDS].filter((kind) => stored.has(`${kind}_${mark}`)));
 
   const missing = ledger.missing.union(markedAs("missing"));
-  const reported = kindsOf(attempt.ownReports).union(markedAs("reported"));
+  const reported = kindsOf(attempt.ownReports).union(ledger.recorded).union(markedAs("reported"));
   if (missing.size === 0 && reported.size === 0) return [];
   const limited = (ledger.limited ??= await limitedKinds(attempt));
 

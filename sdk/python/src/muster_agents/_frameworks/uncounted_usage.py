@@ -3,7 +3,8 @@
 A *kind* of usage is `tokens`, which stands for every meter of tokens, or `cost`.
 
 A replay skips finished requests and tools. So for each limited kind, two meters serve as *marks* for later attempts:
-`<kind>_missing` says that a request has lacked it, and `<kind>_reported` that `task.use` has reported it.
+`<kind>_missing` says that a request has lacked it, and `<kind>_reported` that `task.use` has reported it. A step
+that reports usage before any agent has run leaves no mark, but its record lists the meters.
 """
 
 from collections.abc import Iterable
@@ -14,6 +15,7 @@ from weakref import WeakKeyDictionary
 
 from .._attempt.attempt import Attempt
 from .._operations.meters import count_usage
+from .._replay.records import state_of
 from .._rest.api import path_of
 from .._shared.errors import NotFound, Unauthorized
 from .failures import fail_task, fatal_error
@@ -26,6 +28,8 @@ _REMEDIES = {
 
 @dataclass
 class _Ledger:
+    # The kinds that steps had reported when this attempt first needed the ledger.
+    recorded: set[str]
     # The kinds that a request of this attempt has lacked.
     missing: set[str] = field(default_factory=set)
     # The task's meters on the server, and the kinds that a budget limits. Each is read once, when it is needed.
@@ -40,23 +44,30 @@ def kinds_of(meters: Iterable[str]) -> set[str]:
     return {"tokens" if meter.endswith("_tokens") else meter for meter in meters} & {"tokens", "cost"}
 
 
+def _ledger_of(attempt: Attempt) -> _Ledger:
+    if attempt not in _ledgers:
+        records = list(attempt.replay.records.all())
+        meters = [meter for record in records for meter in state_of(record).get("used", ())]
+        _ledgers[attempt] = _Ledger(kinds_of(meters))
+    return _ledgers[attempt]
+
+
 def note_missing(attempt: Attempt, *kinds: str) -> None:
     """Call `store_marks` before the step ends."""
-    _ledgers.setdefault(attempt, _Ledger()).missing.update(kinds)
+    _ledger_of(attempt).missing.update(kinds)
 
 
 async def store_marks(attempt: Attempt) -> set[str]:
     """Stores the marks that the server lacks. Returns the limited kinds that are missing and not reported."""
     if not attempt.has_budget or attempt.has_ended:
         return set()
-    ledger = _ledgers.setdefault(attempt, _Ledger())
+    ledger = _ledger_of(attempt)
     if ledger.stored is None:
         ledger.stored = set((await _usage_of(attempt, attempt.task["id"]))["own"])
 
     missing = ledger.missing | {kind for kind in _REMEDIES if f"{kind}_missing" in ledger.stored}
-    reported = kinds_of(attempt.own_reports) | {
-        kind for kind in _REMEDIES if f"{kind}_reported" in ledger.stored
-    }
+    reported = kinds_of(attempt.own_reports) | ledger.recorded
+    reported |= {kind for kind in _REMEDIES if f"{kind}_reported" in ledger.stored}
     if not missing and not reported:
         return set()
     if ledger.limited is None:

@@ -88,9 +88,15 @@ def _warn_of_missing_amounts(attempt: Attempt, amounts: Mapping[str, Amount | No
 
 
 async def use(attempt: Attempt, amounts: Mapping[str, Amount | None]) -> None:
-    attempt.own_reports += [meter for meter, amount in amounts.items() if amount]
+    used = [meter for meter, amount in amounts.items() if amount]
+    attempt.own_reports += used
+    scope = _current_scope(attempt)
+    if used and scope and scope.parent:
+        # A replay skips the step, so an adapter learns of the report from the step's record.
+        scope.state["used"] = sorted({*scope.state.get("used", ()), *used})
+
     _warn_of_missing_amounts(attempt, amounts)
-    if report := _report_unless_replayed(attempt, _current_scope(attempt), amounts, is_acquiring=False):
+    if report := _report_unless_replayed(attempt, scope, amounts, is_acquiring=False):
         await _send_report(attempt, report)
     if attempt.after_own_report:
         await attempt.after_own_report(attempt)

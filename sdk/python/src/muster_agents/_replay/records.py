@@ -72,6 +72,7 @@ class RecordState(TypedDict, total=False):
     final: int  # The number of parts at the start of a failed step's `output` that are permanent.
     has_invalid_text: bool  # The failed operation has left permanent text in the stream.
     waited_ms: int  # How long a vote or a negotiation has waited at a limit before it could open.
+    used: list[str]  # The meters to which the step has added with `task.use`.
     output_omitted: bool  # The step's output was too large for its record.
     idempotency_key: str
     reverses_nothing: bool  # The step may run between a failure and its next try.
@@ -89,7 +90,7 @@ class RecordState(TypedDict, total=False):
     pull: int  # The number of the batch in which a `map` yielded the child's result.
     started: str  # The requests of the children that a graph's nodes started, as JSON text.
     context_changes: str  # What an agent's step changed in its context, as JSON text.
-    node_marks: str  # The keys of the realtime messages that a graph's nodes have sent, as JSON text.
+    node_marks: str  # The realtime messages that a graph's nodes have sent, as JSON text.
     corrected: str  # The parts and the result that a graph's step saved for its next try, as JSON text.
     text: str | None  # The text of a child that has ended. Only records from a checkpoint have it.
 

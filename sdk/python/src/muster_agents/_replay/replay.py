@@ -752,6 +752,8 @@ class Replay:
 
         if "waited_ms" in state:
             scope.state["waited_ms"] = state["waited_ms"]
+        if "used" in state:
+            scope.state["used"] = state["used"]
         if "failures" in state and is_open(record):
             scope.state["failures"] = state["failures"]
         if "node_marks" in state:

@@ -50,7 +50,12 @@ export async function use(attempt: Attempt, amounts: UsedAmounts): Promise<void>
 
 /** Implements `task.use`. An adapter calls `use` instead, so that it can tell the application's reports from its own. */
 export async function useFromApplication(attempt: Attempt, amounts: UsedAmounts): Promise<void> {
-  attempt.ownReports.push(...Object.keys(amounts).filter((meter) => amounts[meter]));
+  const used = Object.keys(amounts).filter((meter) => amounts[meter]);
+  attempt.ownReports.push(...used);
+  const scope = scopeOf(attempt);
+  // A replay skips the step, so an adapter learns of the report from the step's record.
+  if (used.length > 0 && scope?.parent) scope.state.used = [...new Set([...(scope.state.used ?? []), ...used])];
+
   await use(attempt, amounts);
   await attempt.afterOwnReport?.(attempt);
 }

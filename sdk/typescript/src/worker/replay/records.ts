@@ -82,6 +82,8 @@ export interface RecordState {
   has_invalid_text?: boolean;
   /** How long a vote or a negotiation has waited at a limit before it could open. */
   waited_ms?: number;
+  /** The meters to which the step has added with `task.use`. */
+  used?: string[];
   output_omitted?: boolean;
   idempotency_key?: string;
   /** True if the step may run between a failure and its next try. */

@@ -751,6 +751,7 @@ export class Replay {
     if (continuesRecord && state.written) scope.state.written = state.written;
     if (state.idempotency_key) scope.state.idempotency_key = state.idempotency_key;
     if (state.waited_ms) scope.state.waited_ms = state.waited_ms;
+    if (state.used) scope.state.used = state.used;
     if (state.failures && isOpen(record)) scope.state.failures = state.failures;
   }
 
