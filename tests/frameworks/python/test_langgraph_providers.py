@@ -101,9 +101,16 @@ def test_a_discarded_reply_is_taken_back_without_another_try_or_request(table, n
 def test_the_requests_of_wrapping_hooks_are_private_and_the_answer_streams(table, is_subgraph):
     judge, written = model_at(lane({"text": "Likely a fraud."})), []
 
+    # The name is that of LangChain's own function, which must not make the request public.
+    async def _execute_model_async():
+        await judge.ainvoke("Judge.")
+
     async def triage(request, handler):
         await asyncio.gather(judge.ainvoke("Judge."))
-        return await handler(request)
+        await _execute_model_async()
+        response = await handler(request)
+        await judge.ainvoke("Judge.")
+        return response
 
     async def audit(request, handler):
         await judge.ainvoke("Judge.")

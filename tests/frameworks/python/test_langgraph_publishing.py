@@ -78,3 +78,40 @@ def test_a_retry_does_not_publish_again(bench, published):
 def test_a_crash_during_a_publication_does_not_repeat_it(bench, published):
     use_node(bench, ["crash"])
     assert (codes(bench.turn()), published) == ([], ["crash"])
+
+
+@pytest.mark.parametrize(
+    ("first_run", "second_run", "expected"),
+    [
+        pytest.param(["at 1", "b"], ["at 2", "b"], ["at 1", "b", "answered"], id="changed"),
+        pytest.param(["a"], [], ["a", "answered"], id="omitted"),
+        pytest.param(["a"], ["b", "a"], ["a", "b", "answered"], id="overtaken"),
+    ],
+)
+def test_a_node_that_resumes_publishes_only_new_messages(bench, published, first_run, second_run, expected):
+    async def handler(task):
+        async def announce(state):
+            for message in first_run if task.attempt == 1 else second_run:
+                await task.publish("news", message)
+            interrupt("Go on?")
+            await task.publish("news", "answered")
+
+        await run(task, sequence(announce=announce).compile(), {"messages": []})
+
+    bench.use(handler)
+    bench.turn(answers=["Yes."])
+    assert published == expected
+
+
+def test_a_node_that_has_reported_a_failure_publishes_its_success(bench, published):
+    async def handler(task):
+        async def announce(state):
+            await task.publish("news", "failed" if task.attempt == 1 else "succeeded")
+            if task.attempt == 1:
+                raise Retry(0)
+
+        await run(task, sequence(announce=announce).compile(), {"messages": []})
+
+    bench.use(handler)
+    bench.turn()
+    assert published == ["failed", "succeeded"]

@@ -1,15 +1,19 @@
 """A graph counts its model calls, and stops between its nodes when a budget is spent or its worker drains."""
 
 import asyncio
+import time
 
+import pytest
 from comparison import Pattern, cost, usage_of
 from interrupted_answers import check_interrupted_answers
 from langchain.agents import create_agent
 from langchain.agents.middleware import HumanInTheLoopMiddleware
+from langchain_core.language_models import FakeListLLM
 from langchain_core.runnables import RunnableConfig
+from langgraph.config import get_config
 from langgraph_support import answering, calling, model_of, pattern_of, sequence, tool_of
 
-from muster_agents.langgraph import run
+from muster_agents.langgraph import _usage, run
 
 
 def test_an_agent_stops_before_a_tool_and_within_a_subagent(comparison):
@@ -72,6 +76,57 @@ def test_a_fallback_does_not_get_around_a_budget_that_fails(comparison):
 
     world = comparison.with_budget(pattern_of(build), if_spent="fail", requests=1)
     assert (world.results, len(world.requests)) == ([{"failed": "budget_spent"}], 1)
+
+
+def asking_twice(world, ask):
+    async def twice(state):
+        for _ in range(2):
+            await ask(world)
+            world.effect(time.monotonic())
+
+    return sequence(twice=twice).compile()
+
+
+async def ask_blocking(world):
+    model_of(world).invoke("go")
+
+
+async def ask_for_completion(world):
+    # LangChain keeps the handlers in no certain order, so the two calls use opposite orders.
+    get_config()["callbacks"].inheritable_handlers.reverse()
+    await FakeListLLM(responses=["Hi."]).ainvoke("go")
+
+
+@pytest.mark.parametrize("ask", [ask_blocking, ask_for_completion])
+def test_every_call_in_an_async_node_waits_for_a_rate_limit(comparison, ask):
+    client = comparison.server.client
+    client.rule(ask.__name__, use={"requests": 1}, every=1)
+    started = time.monotonic()
+    try:
+        world = comparison.with_budget(pattern_of(lambda world: asking_twice(world, ask)), requests=9)
+    finally:
+        client.delete_rule(ask.__name__)
+    _, [second] = world.effects
+    assert (second - started >= 1, world.usage["requests"]) == (True, "2")
+
+
+@pytest.mark.parametrize(
+    ("ask", "budget", "if_spent", "code"),
+    [
+        (ask_for_completion, {"requests": 1}, "fail", "budget_spent"),
+        (ask_blocking, {"tokens": 15}, "fail", "budget_spent"),
+        (ask_blocking, {"requests": 1}, "wait", "Fatal"),
+    ],
+)
+def test_every_call_in_an_async_node_stops_at_a_budget(comparison, monkeypatch, ask, budget, if_spent, code):
+    async def ask_impatiently_afterwards(world):
+        await ask(world)
+        if if_spent == "wait":
+            monkeypatch.setattr(_usage, "_BLOCKING_SECONDS_MAX", 0.2)
+
+    pattern = pattern_of(lambda world: asking_twice(world, ask_impatiently_afterwards))
+    world = comparison.with_budget(pattern, if_spent, **budget)
+    assert (world.results, len(world.effects)) == ([{"failed": code}], 1)
 
 
 def test_the_stated_tokens_of_an_interrupted_answer_count(comparison):

@@ -278,8 +278,14 @@ class Attempt:
             task.cancel()
 
     def end(self, reason: StopReason | None, *, is_lost: bool = False) -> None:
-        """Cancels the handler. Unless the claim is lost, the task is released."""
+        """Cancels the handler. Unless the claim is lost, the task is released. Any thread may call this."""
         self.stop.mark_ended(reason)
+        if not self.is_own_thread():
+            # The loop is closed if the thread has outlived its worker.
+            with suppress(RuntimeError):
+                self.loop.call_soon_threadsafe(lambda: self.end(reason, is_lost=is_lost))
+            return
+
         self.stop.interrupt()
         self.is_lost |= is_lost
         if self._wakers:

@@ -32,7 +32,10 @@ class Keeping:
     async def until_thawed(self) -> None:
         """Call this before anything that needs the claim."""
         attempt = self._attempt
-        if self.is_frozen:
+        if self.is_frozen and not attempt.is_own_thread():
+            # Only the worker's own event loop can wait for `changed`.
+            await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(self.until_thawed(), attempt.loop))
+        elif self.is_frozen:
             await attempt.changed.until(lambda: attempt.has_ended or not self.is_frozen)
 
     async def park(self, release: FrameFields) -> None:

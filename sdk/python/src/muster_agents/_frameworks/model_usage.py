@@ -17,6 +17,7 @@ from .._replay.records import FORMAT
 from .._shared.class_paths import pin_class_paths
 from .._shared.errors import Fatal
 from .._shared.options import Amount
+from .blocked_loop import run_beside_loop
 from .failures import fail_task, fatal_error
 from .response_parts import TRUNCATION_REASONS
 from .uncounted_runs import report_uncounted_runs
@@ -66,7 +67,13 @@ class ModelMeter:
         await meters.acquire(self.attempt, {"requests": 1})
 
     async def acquire_mid_step(self) -> None:
-        """Like `acquire`, for a request in the middle of a step or a LangGraph node."""
+        """Like `acquire`, for a request in the middle of a step or a LangGraph node. Any thread may call this."""
+        if self.attempt.is_own_thread():
+            await self.acquire_in_current_loop()
+        else:
+            await run_beside_loop(self.attempt, self.acquire_in_current_loop)
+
+    async def acquire_in_current_loop(self) -> None:
         await fail_if_budget_is_blind(self.attempt)
         await meters.acquire_mid_step(self.attempt, {"requests": 1})
 

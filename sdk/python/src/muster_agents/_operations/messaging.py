@@ -28,9 +28,9 @@ T = TypeVar("T")
 
 _TIMEOUT_MS_MIN = 1_000
 
-_Send = Callable[[], Awaitable[object]]
-# Sends the current LangGraph node's message with this key, unless an earlier run of the node has sent it.
-node_send: ContextVar[Callable[[str, _Send], Awaitable[None]] | None] = ContextVar(
+Send = Callable[[], Awaitable[object]]
+# Sends a LangGraph node's message, given its recipient and key, unless an earlier run of the node has sent it.
+node_send: ContextVar[Callable[[str, str, Send], Awaitable[None]] | None] = ContextVar(
     "muster_node_send", default=None
 )
 
@@ -99,11 +99,11 @@ async def send(attempt: Attempt, agent: AgentTarget, type: str, payload: Any) ->
     return await request_once(attempt, Step(f"send {type} to {recipient}"), post, *message, is_effect=True)
 
 
-async def _send_message(key: str, send: _Send) -> None:
+async def _send_message(recipient: str, key: str, send: Send) -> None:
     # Inside a LangGraph node, the request is not a step, so no record keeps it from being repeated.
     send_once = node_send.get() if node_output.get() else None
     try:
-        await (send_once(key, send) if send_once else send())
+        await (send_once(recipient, key, send) if send_once else send())
     except MusterError as error:
         # A mismatch means that an interrupted try has sent the message, and that the data has changed since.
         if error.code != "idempotency_mismatch":
@@ -116,7 +116,7 @@ async def publish(attempt: Attempt, channel: str, raw_data: Any) -> None:
 
     async def post() -> None:
         key = await request_key(attempt, channel, data)
-        await _send_message(key, lambda: realtime.publish(attempt.api, channel, data, key))
+        await _send_message(name, key, lambda: realtime.publish(attempt.api, channel, data, key))
 
     await request_once(attempt, Step(name), post, data, is_effect=True)
 
@@ -128,7 +128,7 @@ async def send_to_peer(attempt: Attempt, peer: str, raw_data: Any) -> None:
     async def post() -> None:
         key = await request_key(attempt, peer, data)
         await _send_message(
-            key, lambda: realtime.send_to_peer(attempt.api, peer, data, key, attempt.task["id"])
+            name, key, lambda: realtime.send_to_peer(attempt.api, peer, data, key, attempt.task["id"])
         )
 
     await request_once(attempt, Step(name), post, data, is_effect=True)

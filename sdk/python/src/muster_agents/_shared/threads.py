@@ -21,17 +21,23 @@ def run_into_future(result: futures.Future[T], function: Callable[[], T]) -> Non
             result.set_exception(error)
 
 
+def start_thread(function: Callable[[], T]) -> futures.Future[T]:
+    """Starts a function in a new daemon thread, with the caller's context variables."""
+    result: futures.Future[T] = futures.Future()
+    threading.Thread(
+        target=contextvars.copy_context().run, args=(run_into_future, result, function), daemon=True
+    ).start()
+    return result
+
+
 async def in_thread(function: Callable[[], T], on_exit: Callable[[], None] = lambda: None) -> T:
     """Runs a function in a new daemon thread.
 
     `asyncio.to_thread` would not work here, because a worker may run more tasks than its thread pool has
     threads. The pool's threads would also keep the process from exiting.
     """
-    result: futures.Future[T] = futures.Future()
+    result = start_thread(function)
     result.add_done_callback(lambda _: on_exit())
-    threading.Thread(
-        target=contextvars.copy_context().run, args=(run_into_future, result, function), daemon=True
-    ).start()
     return await asyncio.wrap_future(result)
 
 

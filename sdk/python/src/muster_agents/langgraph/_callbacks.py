@@ -13,8 +13,7 @@ import concurrent.futures
 import functools
 import re
 import threading
-import traceback
-from collections.abc import Callable, Coroutine, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
 from uuid import UUID
@@ -26,30 +25,29 @@ from langgraph.constants import START, TAG_NOSTREAM
 from langgraph.errors import GraphBubbleUp, GraphInterrupt
 from langgraph.pregel import Pregel
 
+from .._frameworks.blocked_loop import block_beside_loop
 from .._frameworks.model_usage import ModelMeter, current_meter
 from .._frameworks.response_parts import TRUNCATION_REASONS
 from .._shared.threads import result_of
+from ._agent_requests import take_agent_request
 from ._context import NodeContexts
+from ._gate import Gate, Wait
 from ._guardrails import may_replace_answer_of
 from ._journal import Journal, Node
 from ._limits import counters_in
 from ._memory import Graph
 from ._replies import ModelFailures, finish_reason_of
+from ._sent_messages import SentMessages
 from ._usage import GraphUsage, ModelRequest, ask_for_streamed_usage
 from ._view import View
 
 # Matches the names of the nodes that run an agent's middleware.
 _MIDDLEWARE_NODE = re.compile(r"\.(before|after)_(agent|model)$|^(pre|post)_model_hook$")
-# The functions in which `create_agent` calls its model. Every middleware's `wrap_model_call` hook wraps these
-# functions.
-_AGENT_REQUEST_FUNCTIONS = ("_execute_model_async", "_execute_model_sync")
 # Matches the tag that LangGraph gives to an edge. LangGraph runs a node and its outgoing edges as one
 # sequence. The node is tagged `seq:step:1`, so any other number means an edge.
 _EDGE_TAG = re.compile(r"seq:step:(?!1$)")
 # A thread waits only this long for the event loop to respond, because the loop may be blocked waiting for that thread.
 _THREAD_WAIT_SECONDS = 2
-
-_Wait = Callable[[], Coroutine[Any, Any, None]]
 
 
 @dataclass(frozen=True)
@@ -77,15 +75,11 @@ def _hides_children(parent: _TrackedRun) -> bool:
     streamed.
 
     In a node of `create_agent`, the agent's own model request is public, and a middleware's request is
-    private. The only way to tell them apart is to look for LangChain's function names in the call stack. If
-    LangChain renames those functions, all requests count as private. That is safe, because the answer is
-    still written when its node ends.
+    private.
     """
     if parent.is_private or not (parent.is_node and parent.node and parent.node.is_agent_node):
         return parent.is_private
-    return not any(
-        frame.f_code.co_name in _AGENT_REQUEST_FUNCTIONS for frame, _ in traceback.walk_stack(None)
-    )
+    return not take_agent_request()
 
 
 class Callbacks(BaseCallbackHandler):
@@ -101,9 +95,11 @@ class Callbacks(BaseCallbackHandler):
         view: View,
         usage: GraphUsage,
         contexts: NodeContexts,
+        sent: SentMessages,
     ) -> None:
         self._graph = graph
         self._contexts = contexts
+        self._sent = sent
         self._journal = journal
         self._view = view
         self._usage = usage
@@ -113,7 +109,7 @@ class Callbacks(BaseCallbackHandler):
         # For each node's id, the meter and the finish reason of a reply that was cut off.
         self._truncations: dict[str, tuple[ModelMeter, str]] = {}
         self._loop_thread = threading.get_ident()
-        self.gate = _AsyncGate()
+        self.gate = Gate()
         self.is_closed = False
         self.failures = ModelFailures()
 
@@ -155,6 +151,8 @@ class Callbacks(BaseCallbackHandler):
         if run.node and run.is_node:
             if isinstance(error, GraphInterrupt) and not any(error.args):
                 self._journal.stop_subgraph(run.node)
+            if isinstance(error, GraphInterrupt):
+                self._sent.keep_places(run.node.messages)
             has_failed = not isinstance(error, GraphBubbleUp)
             self._truncations.pop(run.node.id, None)
             self._contexts.end(run.node.id, has_failed)
@@ -200,6 +198,9 @@ class Callbacks(BaseCallbackHandler):
     def on_llm_start(
         self, serialized: Any, prompts: Any, *, run_id: UUID, parent_run_id: UUID | None = None, **kwargs: Any
     ) -> None:
+        # `CompletionGate` reports the call too.
+        if run_id in self._runs:
+            return
         self._start(run_id, parent_run_id, None, is_private=True)
         self._start_request(run_id, prompts, kwargs.get("metadata"))
 
@@ -263,7 +264,11 @@ class Callbacks(BaseCallbackHandler):
         stored = self._journal.start_node(node)
         if name != START:
             self._contexts.begin(id, name, parent.node.id if parent.node else None)
-            self._wait(run_id, functools.partial(self._admit, node, stored))
+            admit = functools.partial(self._admit, node, stored)
+            if threading.get_ident() == self._loop_thread:
+                self.gate.nodes[run_id] = admit
+            else:
+                self._wait_in_thread(admit)
         self._raise_if_closed()
 
     def _place(self, node: Node, parent: Node | None, metadata: Mapping[str, Any]) -> None:
@@ -302,27 +307,30 @@ class Callbacks(BaseCallbackHandler):
         ask_for_streamed_usage()
         request = ModelRequest(current_meter.get(self._meter), (metadata or {}).get("ls_model_name"), prompt)
         self._requests[run_id] = request
-        self._wait(run_id, request.acquire)
+        if threading.get_ident() == self._loop_thread:
+            self.gate.requests[run_id] = request
+        elif not self._wait_in_thread(request.acquire):
+            block_beside_loop(request.meter.attempt, request.acquire)
+            self._raise_if_closed()
 
     def _end_request(self, run_id: UUID, result: LLMResult | None) -> None:
-        self.gate.waits.pop(run_id, None)
+        self.gate.requests.pop(run_id, None)
         if request := self._requests.pop(run_id, None):
             self._usage.report(request, result)
 
-    def _wait(self, run_id: UUID, wait: _Wait) -> None:
-        """Delays the start of a node or model call until the coroutine `wait` has finished.
+    def _wait_in_thread(self, wait: Wait) -> bool:
+        """Blocks until the worker's event loop has run `wait`. Returns False instead if that loop is blocked."""
+        if not self._is_loop_running():
+            return False
 
-        The delay is skipped if it would block the event loop.
-        """
-        if threading.get_ident() == self._loop_thread:
-            self.gate.waits[run_id] = wait
-        elif self._is_loop_running():
-            waiting = asyncio.run_coroutine_threadsafe(wait(), self.gate.loop)
-            while not concurrent.futures.wait([waiting], _THREAD_WAIT_SECONDS).done and not waiting.done():
-                if self.is_closed or not self._is_loop_running():
-                    waiting.cancel()
-                    return self._raise_if_closed()
-            result_of(waiting)
+        waiting = asyncio.run_coroutine_threadsafe(wait(), self.gate.loop)
+        while not concurrent.futures.wait([waiting], _THREAD_WAIT_SECONDS).done and not waiting.done():
+            if self.is_closed or not self._is_loop_running():
+                waiting.cancel()
+                self._raise_if_closed()
+                return False
+        result_of(waiting)
+        return True
 
     def _is_loop_running(self) -> bool:
         self._raise_if_closed()
@@ -339,24 +347,3 @@ class Callbacks(BaseCallbackHandler):
         run = self._runs.pop(run_id, _TrackedRun())
         if run.node and not run.is_private:
             self._journal.end_call(run.node, run_id, reply)
-
-
-class _AsyncGate(BaseCallbackHandler):
-    """Delays a node or model call that runs in the event loop. LangChain calls it after the inline `Callbacks`."""
-
-    def __init__(self) -> None:
-        self.waits: dict[UUID, _Wait] = {}
-        self.loop = asyncio.get_running_loop()
-
-    raise_error = True
-    ignore_llm = ignore_agent = ignore_retriever = True
-
-    async def on_chain_start(self, *args: Any, run_id: UUID, **kwargs: Any) -> None:
-        wait = self.waits.pop(run_id, None)
-        # If a node makes a synchronous call on the worker's event loop, LangChain runs this method in a
-        # temporary loop. Do not wait in that case, because the wait needs the worker's loop, which is
-        # blocked.
-        if wait and asyncio.get_running_loop() is self.loop:
-            await wait()
-
-    on_chat_model_start = on_chain_start

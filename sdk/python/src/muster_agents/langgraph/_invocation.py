@@ -9,6 +9,7 @@ that has no record then resumes the graph from those rows.
 """
 
 import asyncio
+import functools
 import json
 import uuid
 from concurrent.futures import Future
@@ -28,22 +29,23 @@ from .._attempt.attempt import node_key, node_output, node_started
 from .._frameworks.failures import fail_task, fatal_error
 from .._old_records.langgraph import load_tables
 from .._operations.background import node_count_request
-from .._operations.messaging import node_send
+from .._operations.messaging import Send, node_send
 from .._operations.meters import is_budget_exempt
 from .._operations.steps import Step
 from .._shared.errors import Fatal, ReplayDiverged, RetryLater
 from .._shared.notifier import Notifier
-from .._shared.values import Object
+from .._shared.values import Object, digest
 from .._worker.task import Task
 from ._callbacks import Callbacks, node_id_in
 from ._context import NodeContexts
+from ._gate import CompletionGate
 from ._journal import Journal, JournalEntry
 from ._limits import UsedLimits
 from ._memory import Graph, Memory
 from ._next_nodes import check_next_nodes
 from ._records import Row, StepResult, Stop
 from ._saver import Saver, Writes
-from ._sent_messages import SentMessages
+from ._sent_messages import SentMessages, progress_of_node
 from ._steering import SteeringInbox, node_steering
 from ._usage import GraphUsage
 from ._view import View
@@ -292,7 +294,7 @@ class Invocation:
             on_change=lambda: loop.call_soon_threadsafe(self._changed.notify),
         )
         self._callbacks = Callbacks(
-            self._run.graph, self._journal, self._run.view, self._usage, self._run.contexts
+            self._run.graph, self._journal, self._run.view, self._usage, self._run.contexts, self._sent
         )
         self._run.saver.listener = self
         self._running = loop.create_task(self._run_graph(self._journal, self._callbacks))
@@ -305,7 +307,7 @@ class Invocation:
         node_steering.set(lambda: self._run.inbox.take(_calling_node()))
         node_key.set(_idempotency_key)
         node_count_request.set(lambda request: journal.count_request(_calling_node(), request))
-        node_send.set(self._sent.send_once)
+        node_send.set(functools.partial(self._send_message, journal))
         node_started.set(lambda request: journal.add_started_child(_calling_node(), request))
 
         try:
@@ -317,13 +319,21 @@ class Invocation:
             journal.fail(RuntimeError("the graph was cancelled"))
             raise
 
+    async def _send_message(self, journal: Journal, recipient: str, key: str, send: Send) -> None:
+        node_id = _calling_node()
+        stem = digest([node_id, recipient, progress_of_node()])
+        place = f"{stem}#{journal.count_request(node_id, stem)}"
+        await self._sent.send_once(journal.messages_of(node_id), place, key, send)
+
     async def _stream_graph(self, callbacks: Callbacks) -> Any:
         """Runs the graph, and returns what `ainvoke` would return, without the values that cannot be stored."""
         run = self._run
         result = None
         # The gate is a second callback handler. It delays a node until the earlier rows are stored and the
         # budget allows the node to run.
-        config = _with_callbacks(run.config, [callbacks, callbacks.gate])
+        config = _with_callbacks(
+            run.config, [callbacks, callbacks.gate, CompletionGate(callbacks.gate, callbacks)]
+        )
         # The mode "messages" makes models stream, and gives each message an id.
         required_options = {"stream_mode": ["messages", "values"], "subgraphs": True, "durability": "sync"}
         options = {"output_keys": run.graph.output_channels, **run.options, **required_options}

@@ -40,6 +40,7 @@ from ._memory import Graph
 from ._messages import messages_in
 from ._records import Row, Stop
 from ._saver import Writes
+from ._sent_messages import NodeMessages
 from ._steering import SteeringInbox
 from ._view import Output, View, content_parts
 
@@ -85,6 +86,8 @@ class Node:
     has_called_model: bool = False
     # Identifies the requests that this run has made, such as posts and messages, oldest first.
     requests: list[str] = field(default_factory=list)
+    # The realtime messages of this run.
+    messages: NodeMessages = field(default_factory=NodeMessages)
     # Whether the node belongs to `create_agent`. Such a node may discard a model's reply, so a reply is part
     # of the answer only if the node returns it.
     is_agent_node: bool = False
@@ -214,6 +217,9 @@ class Journal:
         with self._lock:
             if any(self._owners.get(ns) == node.id for ns in self._before_node):
                 self._stopped_subgraphs[node.name] = None
+
+    def messages_of(self, node_id: str) -> NodeMessages:
+        return self._nodes[node_id].messages
 
     def count_request(self, node_id: str, request: str) -> int:
         """Notes a node's request, and returns how many equal requests the node has made before."""

@@ -9,8 +9,11 @@ FRAMEWORK.check(
         "langgraph._internal._constants": """
             CONFIG_KEY_RESUMING=__pregel_resuming ERROR=__error__ ERROR_SOURCE_NODE=__error_source_node__
             INTERRUPT=__interrupt__ NULL_TASK_ID=00000000-0000-0000-0000-000000000000 PREVIOUS=__previous__
-            RETURN=__return__ TASKS=__pregel_tasks""",
+            RETURN=__return__ TASKS=__pregel_tasks CONFIG_KEY_SCRATCHPAD=__pregel_scratchpad""",
+        "langgraph._internal._scratchpad": """
+            PregelScratchpad.call_counter PregelScratchpad.interrupt_counter PregelScratchpad.subgraph_counter""",
         "langgraph.graph.state": "_CHANNEL_BRANCH_TO=branch:to:{}",
+        "langgraph.pregel._algo": "LazyAtomicCounter._counter",
         "langgraph.pregel._loop": """
             PregelLoop._first PregelLoop.checkpointer PregelLoop.checkpoint PregelLoop.checkpoint_config
             PregelLoop.checkpoint_metadata PregelLoop.checkpoint_pending_writes PregelLoop.nodes PregelLoop.specs""",

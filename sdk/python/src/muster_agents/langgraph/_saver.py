@@ -28,7 +28,9 @@ from langgraph.checkpoint.serde import types as serde_types
 from langgraph.checkpoint.serde.base import SerializerProtocol
 from langgraph.pregel._loop import PregelLoop
 
+from .._frameworks.model_usage import current_meter
 from .._frameworks.state_files import StateFiles
+from ._agent_requests import mark_agent_requests
 from ._pieces import Pieces
 from ._records import Row, SavedRows
 
@@ -273,11 +275,13 @@ def _references_in(row: Row) -> list[str]:
 
 @wraps(_original_first)
 def _announced_first(loop: PregelLoop, *args: Any, **options: Any) -> Any:
-    """Tells Muster's checkpointer which graph has loaded a checkpoint. Elsewhere, this only calls the original method.
+    """Tells the adapter which graph has loaded a checkpoint. Outside `run`, this only calls the original method.
 
     The method is replaced for the whole process, because a node may create its subgraph as it runs, and LangGraph
     tells neither the checkpointer nor the callbacks which graph that is.
     """
+    if current_meter.get(None):
+        mark_agent_requests(loop)
     if isinstance(loop.checkpointer, Saver) and loop.checkpointer.listener:
         loop.checkpointer.listener.on_begin(loop)
     return _original_first(loop, *args, **options)

@@ -18,6 +18,7 @@ from langchain_core.messages.ai import UsageMetadata, add_usage
 from langchain_core.outputs import ChatGeneration, LLMResult
 
 from .._attempt.attempt import Attempt
+from .._frameworks.blocked_loop import block_beside_loop, run_beside_loop
 from .._frameworks.model_usage import (
     ModelMeter,
     ModelUsage,
@@ -28,12 +29,15 @@ from .._frameworks.model_usage import (
 )
 from .._operations.handover import block_if_draining
 from .._operations.meters import has_budget_capacity, wait_for_budget, waiting_on_worker
+from .._shared.errors import Fatal
 from .._shared.notifier import Notifier
 from ._journal import Journal, Node
 from ._replies import ReplyCheck, is_from_cache
 
 # How often a graph that cannot be parked yet checks whether its blocked nodes may begin.
 _CHECK_SECONDS = 1
+# How long a blocking call may wait for capacity. This is more than the wait at a limit per minute.
+_BLOCKING_SECONDS_MAX = 90
 
 
 @dataclass
@@ -44,6 +48,8 @@ class ModelRequest:
     model: str | None
     prompt: Any
     is_acquired: bool = False
+    # Whether the call blocks the worker's event loop, as `invoke` does in an async node.
+    is_blocking: bool = False
     chunks: list[Any] = field(default_factory=list)
     # The usage that the streamed chunks have reported. It is kept here because LangChain reports no usage for
     # a stream that breaks off.
@@ -51,8 +57,26 @@ class ModelRequest:
     check: ReplyCheck = field(default_factory=ReplyCheck)
 
     async def acquire(self) -> None:
-        await self.meter.acquire_mid_step()
+        """Call this in the worker's event loop, or beside it with blocked_loop.py."""
+        await self.meter.acquire_in_current_loop()
         self.is_acquired = True
+
+    async def acquire_while_blocking(self) -> None:
+        """Waits for capacity while the worker's event loop is blocked, and with it all of the worker's tasks."""
+        attempt = self.meter.attempt
+        self.is_blocking = True
+        try:
+            await run_beside_loop(attempt, lambda: asyncio.wait_for(self.acquire(), _BLOCKING_SECONDS_MAX))
+        except TimeoutError:
+            message = (
+                "a model call in an `async` node has to wait for a rate limit or a budget, but it blocks the "
+                "worker. Await `ainvoke` instead of calling `invoke`, or define the node with a plain `def`"
+            )
+            attempt.fail_with(Fatal(message))
+        except Exception as error:
+            attempt.fail_with(error)
+        # LangChain would only log an `Exception` here, and then send the request.
+        attempt.raise_if_ended()
 
     def add_chunk(self, chunk: Any) -> None:
         self.chunks.append(getattr(chunk, "tool_call_chunks", None) or chunk.content)
@@ -137,6 +161,11 @@ class GraphUsage:
 
     def report(self, request: ModelRequest, result: LLMResult | None) -> None:
         """Starts to report a call's usage without waiting. Any thread may call this."""
+        if request.is_blocking:
+            # The node may make its next call before the event loop runs again.
+            block_beside_loop(self._attempt, lambda: self._report(request, result))
+            return
+
         reporting = asyncio.run_coroutine_threadsafe(self._report(request, result), self._attempt.loop)
         self._reports.add(reporting)
         reporting.add_done_callback(self._reports.discard)
