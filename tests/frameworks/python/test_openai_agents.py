@@ -340,6 +340,34 @@ def test_an_agent_as_tool_that_is_one_step_cannot_ask(converse, option):
     assert "refund needs approval" in result and option in result
 
 
+@pytest.mark.parametrize("option", ["on_stream", "session"])
+@pytest.mark.parametrize("results_before_failure", [0, 1])
+def test_an_agent_as_tool_that_is_one_step_repeats_no_finished_tool(
+    comparison, option, results_before_failure
+):
+    options = {option: (lambda _: None) if option == "on_stream" else agents.SQLiteSession("s")}
+    attempts = []
+
+    def billing(request):
+        if attempts == [1] and len(request.results) == results_before_failure:
+            raise ConnectionError
+        return in_turn(call("pay"))(request)
+
+    async def handler(world, task):
+        attempts.append(task.attempt)
+        clerk = Agent("billing", instructions="billing", tools=[tool(world, "pay")])
+        tools = [clerk.as_tool("billing", "", failure_error_function=None, **options)]
+        await run(task, Agent("desk", instructions="desk", tools=tools), run_config=config(world))
+
+    script = chat.by_agent(desk=in_turn(call("billing", input="go")), billing=billing)
+    name = f"{option}-{results_before_failure}"
+    world = comparison._worlds[name] = ResponsesWorld(Pattern("", script, None, handler))
+    stopping = pytest.raises(TaskFailed, match="would repeat a finished tool call")
+    with stopping if results_before_failure else contextlib.nullcontext():
+        comparison.server.run("agent", "one", conversation=name)
+    assert (attempts, world.effects) == ([1, 2], [["pay"]])
+
+
 def test_a_task_that_the_library_of_d5bd1ff_has_parked_finishes(converse):
     """The checkpoint has three responses, the result of `look`, a step of `on_handoff`, and a question."""
     checkpoint = json.loads(Path(__file__).with_name("openai_agents_checkpoint.json").read_text())

@@ -8,7 +8,7 @@ import copy
 import dataclasses
 import weakref
 from collections.abc import Awaitable, Callable, Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from contextvars import ContextVar
 from typing import Any
 
@@ -38,6 +38,7 @@ from .._shared.values import Object
 from .._worker.task import Respondent
 from ._callbacks import recorded_guardrails, recorded_hooks
 from ._model import RecordedModel, RecordedProvider
+from ._one_step import ONE_STEP_OPTIONS, as_one_step
 from ._steering import Steering
 from ._steps import Steps, as_json, call_maybe_async
 from ._tools import Tools
@@ -171,8 +172,7 @@ class Recorder:
             # not continue the agent's run after an approval, so fail instead of asking for one.
             raise self.steps.fatal(
                 f"the tool {item.name} needs approval, but some options of as_tool() prevent Muster from waiting"
-                " for approvals. Remove these options from "
-                "as_tool(): on_stream, " + ", ".join(STORE_OPTIONS)
+                f" for approvals. Remove these options from as_tool(): {ONE_STEP_OPTIONS}"
             )
 
         is_verbatim = self.steps.began_in_checkpoint
@@ -286,7 +286,8 @@ class _RecordingRunner(AgentRunner):
             # history twice. A run with such an option is therefore not recorded. It runs entirely inside the
             # tool's step.
             if not caller or any(options.get(name) is not None for name in STORE_OPTIONS):
-                return await self._inner.run(starting_agent, input, **_metered(options))
+                with _unrecorded(caller, starting_agent):
+                    return await self._inner.run(starting_agent, input, **_metered(options))
             recorder = caller.nested(starting_agent, options)
             return await recorder.run(self._inner.run, starting_agent, input, options)
 
@@ -296,8 +297,12 @@ class _RecordingRunner(AgentRunner):
     def run_streamed(self, starting_agent: Agent[Any], *args: Any, **options: Any) -> Any:
         # Clear the calling recorder, because the streamed run would inherit it. Any run started inside the
         # streamed run would then be mistaken for the caller's agent tool.
-        with _called_by(None):
+        with _unrecorded(_calling_recorder.get(), starting_agent), _called_by(None):
             return self._inner.run_streamed(starting_agent, *args, **_metered(options))
+
+
+def _unrecorded(caller: Recorder | None, agent: Agent[Any]) -> AbstractContextManager[None]:
+    return as_one_step(caller.steps.task._attempt, agent.name) if caller else nullcontext()
 
 
 def _metered(options: Object) -> Object:

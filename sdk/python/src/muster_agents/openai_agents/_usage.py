@@ -9,6 +9,7 @@ from agents import Agent, Model, ModelResponse, RunConfig, RunHooks
 from agents.lifecycle import RunHooksBase
 
 from .._frameworks.model_usage import ModelMeter, ModelUsage, openai_usage
+from ._one_step import note_finished_tool
 
 
 def model_name_of(model: str | Model | None) -> str | None:
@@ -44,6 +45,10 @@ class MeteringHooks(RunHooks[Any]):
                 self._meter, model_name_of(self._model or agent.model), openai_usage(response.usage)
             )
         await self._hooks.on_llm_end(context, agent, response)
+
+    async def on_tool_end(self, *args: Any, **kwargs: Any) -> None:
+        await note_finished_tool()
+        await self._hooks.on_tool_end(*args, **kwargs)
 
     def _should_count(self, agent: Agent[Any]) -> bool:
         """Returns False if the agent's model is a `RecordedModel`, which counts its own requests.
