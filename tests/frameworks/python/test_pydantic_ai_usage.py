@@ -131,6 +131,9 @@ def test_a_failed_request_before_a_fallback_counts(comparison):
     world = comparison.with_budget(Pattern("", script, None, handler), cost=9)
     assert world.usage == {**usage_of(1, 2), "requests": "2"}
 
+    stopped = comparison.with_budget(Pattern("", script, None, handler), "fail", requests=1)
+    assert (stopped.results, len(stopped.requests)) == ([{"failed": "budget_spent"}], 1)
+
 
 def test_a_withheld_answer_is_written_although_its_check_spent_the_budget(comparison):
     async def handler(world, task):
@@ -181,15 +184,47 @@ def test_a_delegate_whose_model_reports_nothing_fails_a_task_with_a_budget(compa
     assert ending == ("usage_missing", 1, {"usage_missing"})
 
 
-def test_an_agent_that_a_hook_runs_fails_a_task_with_a_budget(comparison):
-    async def shorten(messages):
-        await Agent(FixedModel()).run("go")
-        return messages
+def test_a_hook_can_run_an_agent_only_in_steps(comparison):
+    async def summarise():
+        return (await Agent(FixedModel()).run("go")).output
 
     def handler(world, task):
+        async def shorten(messages):
+            if task.text == "directly":
+                await summarise()
+            elif task.text == "in a step":
+                await task.step("summarise", summarise)
+            else:
+                await run(task, Agent(FixedModel()), prompt="go")
+            return messages
+
         return run_agent(world, task, look, capabilities=[ProcessHistory(shorten)])
 
-    assert send(comparison, handler, "go", budget={"tokens": 1000}) == ("usage_missing", 0, {"usage_missing"})
+    missing = {"usage_missing"}
+    assert send(comparison, handler, "directly") == ("Fatal", 0, set())
+    assert send(comparison, handler, "in a step") == ("completed", 3, missing)
+    assert send(comparison, handler, "in a step", budget={"tokens": 1000}) == ("usage_missing", 0, missing)
+    assert send(comparison, handler, "with run", budget={"tokens": 1000}) == ("completed", 3, set())
+
+
+@pytest.mark.parametrize("is_in_thread", [False, True])
+def test_each_request_of_a_delegate_waits_for_capacity(comparison, is_in_thread):
+    async def handler(world, task):
+        clerk = Agent(model(world, "clerk"), tools=[look])
+
+        async def delegate(ctx: RunContext):
+            return (await clerk.run("go", usage=ctx.usage)).output
+
+        def delegate_in_thread(ctx: RunContext):
+            return asyncio.run(delegate(ctx))
+
+        tool = Tool(delegate_in_thread if is_in_thread else delegate, name="delegate")
+        return await run(task, Agent(model(world), tools=[tool]))
+
+    pattern = Pattern("", replies(call("delegate"), clerk=[call("look")]), None, handler)
+    stopped = comparison.with_budget(pattern, "fail", requests=2)
+    assert (stopped.results, len(stopped.requests)) == ([{"failed": "budget_spent"}], 2)
+    assert comparison.with_budget(pattern, requests=9).usage["requests"] == "4"
 
 
 @pytest.mark.parametrize("is_upgraded", [False, True])

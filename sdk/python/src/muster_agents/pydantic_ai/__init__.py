@@ -42,6 +42,7 @@ from .._shared.option_names import inapplicable_option, keywords_of
 from .._shared.values import Object
 from .._worker.task import Respondent, Task
 from ._compaction import RecordCompaction
+from ._direct_runs import rejecting_direct_runs
 from ._memory import input_of, new_state_files, read_conversation, read_saved_messages, save_messages
 from ._model import RecordModel
 from ._output import RecordOutput
@@ -195,6 +196,7 @@ async def _run_recorded(
             metering(task._attempt, cost, accept_truncated) as meter,
             approving(chosen_approver, was_ignored=not approver),
             counted_by_steps(options) as run_options,
+            rejecting_direct_runs(task._attempt.scope()),
         ):
             async with watching_uncounted_runs(task._attempt):
                 result = await agent.run(**run_options)

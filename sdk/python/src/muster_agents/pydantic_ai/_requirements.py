@@ -7,6 +7,7 @@ FRAMEWORK.check(
     {
         "pydantic_ai": "Agent._output_validators RunContext._cancellation RunContext._durable_operations",
         "pydantic_ai._cancel": "RunCancellation.expire",
+        "pydantic_ai._fallback": "FallbackChain.exceptions FallbackChain.falls_back FallbackChain.rejected_responses",
         "pydantic_ai._model_request_attempts": "carried_attempts",
         "pydantic_ai.capabilities": """
             AbstractCapability._compact_history_for AbstractCapability._prepare_run_context
@@ -18,6 +19,6 @@ FRAMEWORK.check(
         "pydantic_ai.durable_exec._toolset": """
             apply_unit_side_effects guard_run_context guarding_run_context record_tool_call_result
             run_args_validator tool_call_side_effects unwrap_tool_call_result wrap_tool_call_result""",
-        "pydantic_ai.models.fallback": "FallbackModel._predicates",
+        "pydantic_ai.models.fallback": "FallbackModel._chain FallbackModel._predicates",
     }
 )

@@ -33,6 +33,7 @@ from .._shared.values import Object
 from .._worker.task import Respondent
 from ._calls import RecordedCall
 from ._changes import ChangeDetector
+from ._direct_runs import rejecting_direct_runs
 from ._steps import Codec, StepResult, Steps
 from ._view import View
 
@@ -126,9 +127,11 @@ class _RecordedToolset(WrapperToolset[Any]):
         )
         if tool.tool_def.durable is False:
             self.with_unrecorded_calls.add(ctx.run_step)
-            return await changes.tracked.observe_unrecorded(
-                partial(self.wrapped.call_tool, name, tool_args, ctx, tool)
-            )
+            # The application has said that every replay may run this tool.
+            with rejecting_direct_runs(None):
+                return await changes.tracked.observe_unrecorded(
+                    partial(self.wrapped.call_tool, name, tool_args, ctx, tool)
+                )
 
         async def call_tool(step_context: RunContext[Any]) -> Any:
             return await self.wrapped.call_tool(name, tool_args, step_context, tool)

@@ -10,10 +10,8 @@ from contextlib import asynccontextmanager, contextmanager
 from contextvars import ContextVar
 from copy import copy
 from dataclasses import dataclass
-from functools import wraps
-from typing import Any
 
-from pydantic_ai import Agent, ModelMessage, ModelResponse, RequestUsage, RunUsage
+from pydantic_ai import ModelMessage, ModelResponse, RequestUsage, RunUsage
 from pydantic_ai._model_request_attempts import carried_attempts
 from pydantic_ai.exceptions import FallbackExceptionGroup
 from pydantic_ai.models import Model
@@ -31,15 +29,16 @@ from .._shared.values import Object
 
 
 @dataclass
-class _DelegatedUsage:
+class DelegatedUsage:
     """A tool's `ctx.usage`, and how much of it has already been counted."""
 
     usage: RunUsage
     counted: RunUsage
+    # The requests that were counted when they waited for the rate limits.
+    acquired_count: int = 0
 
 
-_delegated: ContextVar[_DelegatedUsage | None] = ContextVar("muster_delegated_usage", default=None)
-_original_iter = Agent.iter
+current_delegated: ContextVar[DelegatedUsage | None] = ContextVar("muster_delegated_usage", default=None)
 
 
 def _usage_of(reported: RequestUsage | RunUsage | None, total: int | None = None) -> ModelUsage | None:
@@ -65,9 +64,7 @@ async def report_request(
 ) -> None:
     """Reports the usage of a request. After an error, `response` is the partial response.
 
-    A `FallbackModel` may try several models, and the usage of those that failed is reported too. The caller
-    has already counted one request for the first model, so this function counts one more for each further
-    model.
+    A `FallbackModel` may try several models, and the usage of those that failed is reported too.
     """
     meter = current_meter.get()
     name = model.model_name
@@ -78,10 +75,8 @@ async def report_request(
     else:
         failed = carried_attempts(error) if error else []
 
-    is_exhausted = not response and isinstance(error, FallbackExceptionGroup)
-    for number, attempt in enumerate(failed, 1):
-        has_successor = number < len(failed) or not is_exhausted
-        await meter.report(attempt.model_name, _usage_of(attempt.usage), requests=int(has_successor))
+    for attempt in failed:
+        await meter.report(attempt.model_name, _usage_of(attempt.usage))
 
     if response:
         usage = _usage_of(response.usage, total_tokens)
@@ -98,17 +93,18 @@ async def counting_delegates(usage: RunUsage) -> AsyncIterator[None]:
 
     Use it around a function that may pass `usage` to `agent.run`.
     """
-    delegated = _DelegatedUsage(usage, copy(usage))
-    token = _delegated.set(delegated)
+    delegated = DelegatedUsage(usage, copy(usage))
+    token = current_delegated.set(delegated)
     async with watching_uncounted_runs(current_meter.get().attempt):
         try:
             yield
         finally:
-            _delegated.reset(token)
+            current_delegated.reset(token)
             used = usage - delegated.counted
             if used.requests and not _usage_of(used):
                 note_uncounted_run("an agent")
-            await current_meter.get().report(None, _usage_of(used), used.requests)
+            request_count = max(0, used.requests - delegated.acquired_count)
+            await current_meter.get().report(None, _usage_of(used), request_count)
 
 
 @contextmanager
@@ -117,7 +113,7 @@ def counted_by_steps(options: Object) -> Iterator[Object]:
 
     If a tool has started the run, this keeps the tool from reporting the same usage a second time.
     """
-    delegated = _delegated.get()
+    delegated = current_delegated.get()
     if not delegated or options.get("usage") is not delegated.usage:
         yield options
         return
@@ -128,23 +124,3 @@ def counted_by_steps(options: Object) -> Iterator[Object]:
     finally:
         delegated.usage.incr(run_usage - before)
         delegated.counted.incr(run_usage - before)
-
-
-@wraps(_original_iter)
-def _watched_iter(agent: Agent[Any, Any], *args: Any, **options: Any) -> Any:
-    """Notices an agent that starts inside Muster's `run`. Elsewhere, this only calls the original method.
-
-    The method is replaced for the whole process, because pydantic-ai has no hook for all agents. Every way to run
-    an agent calls `Agent.iter`.
-    """
-    if current_meter.get(None):
-        delegated = _delegated.get()
-        is_counted_by_tool = delegated is not None and options.get("usage") is delegated.usage
-        capabilities = options.get("capabilities") or ()
-        is_recorded = any(getattr(capability, "counts_requests", False) for capability in capabilities)
-        if not is_counted_by_tool and not is_recorded:
-            note_uncounted_run(agent.name or "an agent")
-    return _original_iter(agent, *args, **options)
-
-
-Agent.iter = _watched_iter  # type: ignore[method-assign,assignment]
