@@ -202,6 +202,68 @@ function testFrontEnd(page, heading, driver, makeBackend) {
   return (t) => visit(t, site);
 }
 
+const runsIn = (page) => page.evaluate("sessionStorage.located");
+const showsAnswer = (chat, text = "where") => becomes(() => chat.idle().then(chat.texts), [text, "You are in Lisbon."]);
+
+/** Runs the cases in which several pages get one tool call, and gives a function that opens two tabs for more. */
+function testToolInOneTab(openPage, driver) {
+  /** Starts a tool that does not return yet, and then opens the thread in a second tab. */
+  async function openTwoTabs(t, { isOtherDevice = false, text = "where" } = {}) {
+    const first = await openPage(t);
+    await first.page.evaluate("void ({ promise: locating, resolve: finishLocating } = Promise.withResolvers())");
+    await first.send(text);
+    await becomes(() => runsIn(first.page), "1");
+
+    const context = isOtherDevice ? await browser.newContext() : first.page.context();
+    await context.addCookies(await first.page.context().cookies());
+    const page = await context.newPage();
+    t.after(() => (isOtherDevice ? context : page).close());
+    const waits = page.waitForResponse(/\/api\/v1\/tasks\//);
+    await page.goto(first.page.url());
+    assert.ok((await waits).ok());
+    assert.equal(await runsIn(page), undefined);
+    return [first, { ...driver(page), page }];
+  }
+
+  for (const other of ["tab", "device"]) {
+    test(`a second ${other} does not run the page's tool, and shows the answer`, async (t) => {
+      const [first, second] = await openTwoTabs(t, { isOtherDevice: other === "device" });
+      await first.page.evaluate("finishLocating()");
+      await worker.goOn();
+      await Promise.all([showsAnswer(first), showsAnswer(second)]);
+      assert.deepEqual([await runsIn(first.page), await runsIn(second.page)], ["1", undefined]);
+    });
+  }
+
+  const DEPARTURES = {
+    "is closed": (chat) => chat.page.close(),
+    "is reloaded": (chat) => chat.page.reload(),
+    "leaves the thread": (chat) => chat.click("New thread"),
+  };
+  for (const [departure, depart] of Object.entries(DEPARTURES)) {
+    test(`a second tab takes over the page's tool if the first ${departure}`, async (t) => {
+      const [first, second] = await openTwoTabs(t);
+      await depart(first);
+      await worker.goOn();
+      await showsAnswer(second);
+      assert.equal(await runsIn(second.page), "1");
+    });
+  }
+
+  test("the only tab runs its tool again if it is reloaded before the result", async (t) => {
+    const chat = await openPage(t);
+    await chat.page.evaluate("void (locating = new Promise(() => {}))");
+    await chat.send("where");
+    await becomes(() => runsIn(chat.page), "1");
+    await chat.page.reload();
+    await worker.goOn();
+    await showsAnswer(chat);
+    assert.equal(await runsIn(chat.page), "2");
+  });
+
+  return openTwoTabs;
+}
+
 describe("assistant-ui", () => {
   const openPage = testFrontEnd("docs/react.md", "assistant-ui", assistantUi);
 
@@ -232,50 +294,7 @@ describe("assistant-ui", () => {
     assert.equal(await chat.page.evaluate("sessionStorage.located"), "1");
   });
 
-  /** Starts a tool that does not return yet, and then opens the thread in a second tab. */
-  async function openTwoTabs(t, isOtherDevice = false) {
-    const first = await openPage(t);
-    await first.page.evaluate("void ({ promise: locating, resolve: finishLocating } = Promise.withResolvers())");
-    await first.send("where");
-    await becomes(() => runsIn(first.page), "1");
-
-    const context = isOtherDevice ? await browser.newContext() : first.page.context();
-    await context.addCookies(await first.page.context().cookies());
-    const page = await context.newPage();
-    t.after(() => (isOtherDevice ? context : page).close());
-    const waits = page.waitForResponse(/\/api\/v1\/tasks\//);
-    await page.goto(first.page.url());
-    assert.ok((await waits).ok());
-    assert.equal(await runsIn(page), undefined);
-    return [first, { ...assistantUi(page), page }];
-  }
-  const runsIn = (page) => page.evaluate("sessionStorage.located");
-  const showsAnswer = (chat) => becomes(() => chat.idle().then(chat.texts), ["where", "You are in Lisbon."]);
-
-  for (const other of ["tab", "device"]) {
-    test(`a second ${other} does not run the page's tool, and shows the answer`, async (t) => {
-      const [first, second] = await openTwoTabs(t, other === "device");
-      await first.page.evaluate("finishLocating()");
-      await worker.goOn();
-      await Promise.all([showsAnswer(first), showsAnswer(second)]);
-      assert.deepEqual([await runsIn(first.page), await runsIn(second.page)], ["1", undefined]);
-    });
-  }
-
-  const DEPARTURES = {
-    "is closed": (chat) => chat.page.close(),
-    "is reloaded": (chat) => chat.page.reload(),
-    "leaves the thread": (chat) => chat.click("New thread"),
-  };
-  for (const [departure, depart] of Object.entries(DEPARTURES)) {
-    test(`a second tab takes over the page's tool if the first ${departure}`, async (t) => {
-      const [first, second] = await openTwoTabs(t);
-      await depart(first);
-      await worker.goOn();
-      await showsAnswer(second);
-      assert.equal(await runsIn(second.page), "1");
-    });
-  }
+  const openTwoTabs = testToolInOneTab(openPage, assistantUi);
 
   test("a second tab does not run the page's tool of a cancelled turn", async (t) => {
     const [first, second] = await openTwoTabs(t);
@@ -287,15 +306,21 @@ describe("assistant-ui", () => {
     assert.equal(await runsIn(second.page), undefined);
   });
 
-  test("the only tab runs its tool again if it is reloaded before the result", async (t) => {
-    const chat = await openPage(t);
-    await chat.page.evaluate("void (locating = new Promise(() => {}))");
-    await chat.send("where");
-    await becomes(() => runsIn(chat.page), "1");
-    await chat.page.reload();
+  test("a second tab does not run the tool of a relayed server", async (t) => {
+    const [first, second] = await openTwoTabs(t, { text: "relayed" });
+    await first.page.evaluate("finishLocating()");
     await worker.goOn();
-    await showsAnswer(chat);
-    assert.equal(await runsIn(chat.page), "2");
+    await Promise.all([showsAnswer(first, "relayed"), showsAnswer(second, "relayed")]);
+    assert.deepEqual([await runsIn(first.page), await runsIn(second.page)], ["1", undefined]);
+  });
+
+  test("a second tab does not run a tool that is called together with an approval", async (t) => {
+    const [first, second] = await openTwoTabs(t, { text: "both" });
+    await first.page.evaluate("finishLocating()");
+    await becomes(async () => (await first.results())[0], "Lisbon");
+    await first.click("Approve");
+    for (const chat of [first, second]) await becomes(() => chat.idle().then(chat.texts), ["both", "Done."]);
+    assert.deepEqual([await runsIn(first.page), await runsIn(second.page)], ["1", undefined]);
   });
 
   test("an approval that comes after the turn's end is reported", async (t) => {
@@ -328,5 +353,17 @@ describe("assistant-ui", () => {
 });
 
 describe("CopilotKit", () => {
-  testFrontEnd("docs/endpoints/ag-ui.md", "CopilotKit", copilotKit, startBackend);
+  const openPage = testFrontEnd("docs/endpoints/ag-ui.md", "CopilotKit", copilotKit, startBackend);
+  testToolInOneTab(openPage, copilotKit);
+
+  test("the page's tool gets its arguments once after a reload in the middle of them", async (t) => {
+    const chat = await openPage(t);
+    await chat.send("slowly");
+    await worker.holds();
+    await chat.page.reload();
+    await becomes(async () => (await chat.results()).length, 1);
+    await worker.goOn();
+    await worker.goOn();
+    await chat.endsWith("slowly", "You are in Lisbon.");
+  });
 });

@@ -36,6 +36,29 @@ const SCRIPTS = {
     await write(call);
     return end("release", { questions: [{ id: "run", kind: "tool", call: call.id }] });
   },
+  /** Calls the page's tool as a relayed AG-UI server does, in a message with its own id. */
+  async relayed(turn) {
+    const extra = { "ag-ui": { parentMessageId: "upstream" } };
+    return SCRIPTS.where({ ...turn, write: (part) => turn.write(part.type ? { ...part, extra } : part) });
+  },
+  /** Calls the page's tool, and waits in the middle of the arguments. */
+  async slowly(turn) {
+    const write = async (part) => {
+      if (!part.type) return turn.write(part);
+      await turn.write({ ...part, arguments: "{", done: false });
+      await goingOn(turn.held);
+      return turn.write({ ...part, arguments: "}" });
+    };
+    return SCRIPTS.where({ ...turn, write });
+  },
+  /** Calls the page's tool, and asks for an approval at the same time. */
+  async both({ write, end, task, answer }) {
+    const [locate, refund] = [{ ...callOf(task, "locate"), id: "locate" }, callOf(task, "refund")];
+    if (answer) return write({ type: "tool_result", call: refund.id, output: "paid" }, STEP, "Done.");
+    await write(locate, refund);
+    const approval = { id: "ok", kind: "approval", call: refund.id, prompt: "Pay 10 EUR?" };
+    return end("release", { questions: [{ id: "run", kind: "tool", call: locate.id }, approval] });
+  },
 };
 
 /** Any other message is answered with its attempt among equal ones, and all that the user has said in its branch. */

@@ -1,13 +1,13 @@
 // The CopilotKit page of docs/endpoints/ag-ui.md, with a tool of its own and a view of all calls.
 
-import { useDefaultRenderTool, useFrontendTool } from "@copilotkit/react-core/v2";
+import { useDefaultRenderTool } from "@copilotkit/react-core/v2";
 import { Chat } from "manual:1";
-import { Threads } from "manual:2";
+import { client, Threads } from "manual:2";
+import { Tools } from "manual:3";
 import { LOCATE } from "./locate.js";
 import { mount } from "./mount.jsx";
 
-function Tools() {
-  useFrontendTool({ name: LOCATE.name, description: "Where the user is", handler: LOCATE.run });
+function CallViews() {
   useDefaultRenderTool();
   return null;
 }
@@ -17,7 +17,8 @@ mount((props) => (
     <Threads {...props} />
     <div className="thread">
       <Chat {...props}>
-        <Tools />
+        <Tools client={client} locate={LOCATE.run} />
+        <CallViews />
       </Chat>
     </div>
   </>

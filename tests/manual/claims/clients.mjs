@@ -28,7 +28,7 @@ export default {
   "docs/endpoints/ai-sdk.md": [["", "jsx", DOORS]],
   "docs/endpoints/ag-ui.md": [
     ["", "js", DOORS],
-    ["CopilotKit", "js jsx jsx", FRONT_ENDS],
+    ["CopilotKit", "js jsx jsx jsx", FRONT_ENDS],
   ],
   "docs/endpoints/a2a.md": [["", "js", DOORS]],
   "docs/endpoints/openai.md": [

@@ -6,6 +6,18 @@ import { NotFound } from "../client/errors.js";
 import { type PendingRequest, interrupted } from "../react/responses.js";
 import { withRetries, type UserClient } from "../react/user-client.js";
 
+/**
+ * Extracts the task id from the id of an assistant message. Muster's AG-UI endpoint builds such ids as
+ * `<task id>-<number>`.
+ */
+export const TASK_ID = /^[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}(?=-\d+$)/;
+
+/**
+ * What a CopilotKit tool returns in a tab that does not run it. CopilotKit then starts a run, which loads the real
+ * result. The adapter on the server removes this text from the run, so that no worker gets it.
+ */
+export const NOT_RUN_HERE = "This tab has not run the tool.";
+
 export interface RunEvent {
   type: string;
   [field: string]: unknown;
@@ -14,6 +26,7 @@ export interface RunEvent {
 export interface RunMessage {
   id: string;
   role: string;
+  content?: unknown;
 }
 
 export interface RunInput {

@@ -4,14 +4,8 @@
 //
 // A turn is the task that answers one message of a conversation.
 
-import type { RunMessage } from "../ag-ui/endpoint.js";
+import { type RunMessage, TASK_ID } from "../ag-ui/endpoint.js";
 import { InvalidRequest } from "../client/errors.js";
-
-/**
- * Extracts the task id from the id of an assistant message. Muster's AG-UI endpoint builds such ids as
- * `<task id>-<number>`.
- */
-export const TASK_ID = /^[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}(?=-\d+$)/;
 
 export interface TreeNode {
   parentId: string | null;

@@ -7,15 +7,17 @@
 
 import { HttpAgent } from "@ag-ui/client";
 import type { AgUiAssistantRuntime } from "@assistant-ui/react-ag-ui";
+import { ClientTools } from "../ag-ui/client-tools.js";
 import { requestConversation, asResponse, eventsOf, openRun, type RunEvent, type RunInput } from "../ag-ui/endpoint.js";
 import { backOff, pathOf } from "../client/http/api.js";
 import { Unavailable } from "../client/errors.js";
+import { randomKey } from "../client/values.js";
 import { asError } from "../react/live.js";
 import { answerIgnored, type PendingRequest } from "../react/responses.js";
 import { withRetries, type UserClient } from "../react/user-client.js";
 import { Branches } from "./branches.js";
-import { ClientTools } from "./client-tools.js";
 import { DataParts } from "./data-parts.js";
+import { OpenCalls, questionsOfRun } from "./open-calls.js";
 
 /**
  * How many times in a row a broken connection is retried before the error is thrown. The count starts again if a
@@ -51,7 +53,7 @@ export class Thread {
     this.#client = client;
     this.#target = target;
     this.#id = id;
-    this.#clientTools = new ClientTools(client, target, id);
+    this.#clientTools = new ClientTools(client, target, id, randomKey());
     this.agent = new HttpAgent({ url: client.url, threadId: id, fetch: (_, init) => this.#fetch(init) });
   }
 
@@ -129,11 +131,12 @@ export class Thread {
    */
   async *#follow(request: PendingRequest, signal: AbortSignal): AsyncGenerator<RunEvent, void> {
     const opened = performance.now();
+    const openCalls = new OpenCalls();
     try {
       for await (const event of eventsOf(request, signal)) {
         this.#dataParts.read(event);
         if (event.type === "CUSTOM" && event.name === "answer_ignored") this.#page?.report(answerIgnored());
-        if (!(await this.#mayDeliver(event, signal))) return this.#reload(signal);
+        if (!(await this.#mayDeliver(event, openCalls, signal))) return this.#reload(signal);
         yield event;
       }
       this.#disconnects = 0;
@@ -150,10 +153,13 @@ export class Thread {
    * Holds back an event that would make assistant-ui run tools. One claim covers all of them, because assistant-ui
    * sends their results together. A tool without `execute` needs no claim, so that the user can answer it on any page.
    */
-  async #mayDeliver(event: RunEvent, signal: AbortSignal): Promise<boolean> {
-    const calls = this.#clientTools.read(event);
-    const call = calls.find(({ name }) => this.#page?.runtime.thread.getModelContext().tools?.[name]?.execute);
-    return !call || this.#clientTools.claim(call, signal);
+  async #mayDeliver(event: RunEvent, openCalls: OpenCalls, signal: AbortSignal): Promise<boolean> {
+    const canExecute = (name: string): unknown => this.#page?.runtime.thread.getModelContext().tools?.[name]?.execute;
+    const start = openCalls.read(event).find(({ toolCallName }) => canExecute(toolCallName));
+    if (!start) return true;
+
+    const call = await this.#clientTools.find(start.toolCallId, start.parentMessageId);
+    return !call || this.#clientTools.claim(call, questionsOfRun(event, start.toolCallId, call), signal);
   }
 
   /** Replaces the run that has this signal with one that loads the thread. */

@@ -6,7 +6,7 @@
 
 import { type AbstractAgent, type BaseEvent, HttpAgent, type RunAgentInput } from "@ag-ui/client";
 import { Observable } from "rxjs";
-import { requestConversation, asResponse, type RunInput } from "../ag-ui/endpoint.js";
+import { requestConversation, asResponse, NOT_RUN_HERE, type RunInput } from "../ag-ui/endpoint.js";
 import { InvalidRequest, Unauthorized } from "../client/errors.js";
 import { findUrl } from "../client/http/settings.js";
 import { randomKey, type Turn } from "../client/values.js";
@@ -68,6 +68,7 @@ class MusterRunner {
     const client = this.#client(ownerId);
     (agent as HttpAgent).fetch = (_, { body, signal }) => {
       const sent = JSON.parse(body as string) as RunInput;
+      sent.messages = sent.messages.filter(({ role, content }) => role !== "tool" || content !== NOT_RUN_HERE);
       return Promise.resolve(asResponse(runWithReconnects(client, target, sent, signal as AbortSignal)));
     };
 

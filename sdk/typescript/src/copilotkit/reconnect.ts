@@ -4,6 +4,7 @@ import { eventsOf, openRun, type RunEvent, type RunInput } from "../ag-ui/endpoi
 import { backOff } from "../client/http/api.js";
 import { Unavailable } from "../client/errors.js";
 import type { UserClient } from "../react/user-client.js";
+import { RepeatedArguments } from "./repeated-arguments.js";
 
 /**
  * How many times in a row to reconnect before giving up. The count starts again after a connection that lasted longer
@@ -85,6 +86,7 @@ export async function* runWithReconnects(
   signal: AbortSignal,
 ): AsyncGenerator<RunEvent, void> {
   const spans = new OpenSpans();
+  const repeatedArguments = new RepeatedArguments();
   let disconnects = 0;
   for (;;) {
     const request = await openRun(client, target, input);
@@ -92,7 +94,7 @@ export async function* runWithReconnects(
     try {
       for await (const event of eventsOf(request, signal)) {
         if (event.type === "RUN_FINISHED") yield* spans.finish();
-        if (spans.admit(event)) yield event;
+        if (spans.admit(event) && repeatedArguments.admit(event)) yield event;
       }
       return;
     } catch (error) {

@@ -7,6 +7,7 @@ export type { ConversationView, Part, Question, TaskStatus } from "../client/val
 export { type ChatHelpers, type LiveChat, type NewMessage, useLiveChat } from "./chat.js";
 export { type ChatAddress, type ChatOptions, type ChatSettings, chatOptions } from "./chat-options.js";
 export { type Conversations, useConversations } from "./conversations.js";
+export { inOneTab } from "./copilotkit-tool.js";
 export { type FileUrl, useFileUrl } from "./file-url.js";
 export type { LiveStatus } from "./live.js";
 export type { ChildProgress, TaskProgress } from "./progress.js";
