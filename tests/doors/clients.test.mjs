@@ -221,6 +221,31 @@ describe("clients", () => {
     });
   }
 
+  test("an MCP call that was given up is not joined after its conversation has gone on", async () => {
+    const fleet = await world.fleet();
+    const doors = await doorsOf(fleet);
+    const worker = await fleet.worker();
+    const { client } = await doors.mcp({});
+    const say = (text, signal) =>
+      client.callTool({ name: doors.target, arguments: { text, conversation: "chat" } }, { signal });
+    const turns = async () => (await fleet.ok(fleet.client, "GET ?limit=10")).length;
+
+    const impatience = new AbortController();
+    const abandoned = assert.rejects(say("yes", impatience.signal));
+    const first = await worker.next();
+    impatience.abort();
+    await abandoned;
+
+    const calls = [];
+    for (const text of ["no", "yes"]) {
+      calls.push(say(text));
+      await until("a new turn", async () => (await turns()) === calls.length + 1);
+    }
+    await act(worker, "complete", first);
+    for (const output of ["second", "third"]) await act(worker, "complete", await worker.next(), { output });
+    assert.equal((await Promise.all(calls)).at(-1).content[0].text, "third");
+  });
+
   test("an AI SDK client is told if its decision came after a different one, or after the task's end", async () => {
     const { doors, fleet, worker } = await setUp("ada");
     async function ignoredAfter(closeQuestion, isApproved) {

@@ -171,12 +171,10 @@ impl OpenCallGuard<'_> {
         }
 
         // Once the conversation has gone on, the same text is a new message.
-        if let Some(name) = conversation
-            && task.status.is_final()
-        {
+        if let Some(name) = conversation {
             let conversation_id = client.conversation_id(name, "conversation")?;
             let conversations = &client.app.core.conversations;
-            if conversations.current_turn(conversation_id).await? != Some(id) {
+            if conversations.get(conversation_id).await?.last_turn != id {
                 return Ok(None);
             }
         }
