@@ -6,8 +6,7 @@
 
 import { randomUUID } from "node:crypto";
 import { pathOf } from "../client/http/api.js";
-import { NotFound, Unauthorized } from "../client/errors.js";
-import type { Fields } from "../client/values.js";
+import type { TaskUsage } from "../client/tasks/usage.js";
 import type { Attempt } from "../worker/attempt/attempt.js";
 import { fatalError } from "./errors.js";
 
@@ -19,21 +18,15 @@ interface Ledger {
   recorded: Set<Kind>;
   /** The kinds that a request of this attempt has lacked. */
   missing: Set<Kind>;
-  /** The task's meters on the server. They are read once, when they are needed. */
-  stored?: Set<string>;
-  /** The kinds that a budget limits. They are read once too. */
-  limited?: Set<Kind>;
+  /** This is read once, when it is needed. */
+  server?: ServerUsage;
 }
 
-interface TaskFields {
-  id: string;
-  parent_task_id?: string;
-}
-
-interface RuleFields {
-  match?: Record<string, string>;
-  use?: Fields;
-  then?: string;
+interface ServerUsage {
+  /** The task's meters. */
+  stored: Set<string>;
+  /** The kinds that a budget limits. */
+  limited: Set<Kind>;
 }
 
 const KINDS = new Set<Kind>(["tokens", "cost"]);
@@ -55,8 +48,10 @@ const recordedKinds = ({ replay }: Attempt): Set<Kind> =>
 export const kindsOf = (meters: string[]): Set<Kind> =>
   KINDS.intersection(new Set(meters.map((meter) => (meter.endsWith("_tokens") ? "tokens" : meter))));
 
-const usageOf = (attempt: Attempt, taskId: string): Promise<{ own: Fields; budget: Fields | null }> =>
-  attempt.api.request("GET", `${pathOf("tasks", taskId)}/usage`);
+async function readUsage({ api, task }: Attempt): Promise<ServerUsage> {
+  const { own, limited = [] } = await api.request<TaskUsage>("GET", `${pathOf("tasks", task.id)}/usage`);
+  return { stored: new Set(Object.keys(own)), limited: kindsOf(limited) };
+}
 
 export async function noteMissing(attempt: Attempt, ...kinds: Kind[]): Promise<void> {
   for (const kind of kinds) ledgerOf(attempt).missing.add(kind);
@@ -67,13 +62,11 @@ export async function noteMissing(attempt: Attempt, ...kinds: Kind[]): Promise<v
 export async function storeMarks(attempt: Attempt): Promise<Kind[]> {
   if (!attempt.hasBudget || attempt.hasEnded) return [];
   const ledger = ledgerOf(attempt);
-  const stored = (ledger.stored ??= new Set(Object.keys((await usageOf(attempt, attempt.task.id)).own)));
+  const { stored, limited } = (ledger.server ??= await readUsage(attempt));
   const markedAs = (mark: string): Set<Kind> => new Set([...KINDS].filter((kind) => stored.has(`${kind}_${mark}`)));
 
   const missing = ledger.missing.union(markedAs("missing"));
   const reported = kindsOf(attempt.ownReports).union(ledger.recorded).union(markedAs("reported"));
-  if (missing.size === 0 && reported.size === 0) return [];
-  const limited = (ledger.limited ??= await limitedKinds(attempt));
 
   const blind = [...missing.difference(reported).intersection(limited)].sort();
   const marks = [
@@ -97,38 +90,3 @@ export async function failIfBudgetIsBlind(attempt: Attempt): Promise<void> {
   attempt.failWith(fatalError(message, "usage_missing"));
   attempt.throwIfEnded();
 }
-
-/** A claim says only that some budget applies, so this reads the owner's rules and the nearest task's budget. */
-async function limitedKinds(attempt: Attempt): Promise<Set<Kind>> {
-  const rules = await unlessHidden(attempt.api.request<RuleFields[]>("GET", "/api/v1/rules"));
-  const budgets = (rules ?? []).filter((rule) => rule.then && matches(rule.match ?? {}, attempt));
-  const ruleMeters = budgets.flatMap((rule) => Object.keys(rule.use ?? {}));
-  const budget = await unlessHidden(nearestBudget(attempt, attempt.task));
-  return kindsOf([...ruleMeters, ...Object.keys(budget ?? {})]);
-}
-
-/** Returns whether a rule's `match` may select the task. The worker does not know the tag `buyer`. */
-function matches(required: Record<string, string>, { task }: Attempt): boolean {
-  const tags: Record<string, string | null | undefined> = {
-    buyer: required.buyer,
-    ...task.tags,
-    user: task.external_client,
-    conversation: task.conversation_id,
-  };
-  return Object.entries(required).every(([name, value]) =>
-    name === "capability" ? task.capability.toLowerCase() === value.toLowerCase() : tags[name] === value,
-  );
-}
-
-async function nearestBudget(attempt: Attempt, task: TaskFields): Promise<Fields | null> {
-  const { budget } = await usageOf(attempt, task.id);
-  if (budget || !task.parent_task_id) return budget;
-  return nearestBudget(attempt, await attempt.api.request("GET", pathOf("tasks", task.parent_task_id)));
-}
-
-/** The worker cannot read another owner's tasks. */
-const unlessHidden = <Value>(request: Promise<Value>): Promise<Value | undefined> =>
-  request.catch((error: unknown) => {
-    if (error instanceof NotFound || error instanceof Unauthorized) return undefined;
-    throw error;
-  });

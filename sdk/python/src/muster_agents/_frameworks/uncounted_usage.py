@@ -8,16 +8,13 @@ that reports usage before any agent has run leaves no mark, but its record lists
 """
 
 from collections.abc import Iterable
-from contextlib import suppress
 from dataclasses import dataclass, field
-from typing import Any
 from weakref import WeakKeyDictionary
 
 from .._attempt.attempt import Attempt
 from .._operations.meters import count_usage
 from .._replay.records import state_of
 from .._rest.api import path_of
-from .._shared.errors import NotFound, Unauthorized
 from .failures import fail_task, fatal_error
 
 _REMEDIES = {
@@ -32,9 +29,9 @@ class _Ledger:
     recorded: set[str]
     # The kinds that a request of this attempt has lacked.
     missing: set[str] = field(default_factory=set)
-    # The task's meters on the server, and the kinds that a budget limits. Each is read once, when it is needed.
+    # The task's meters on the server, and the kinds that a budget limits. They are read once, when they are needed.
     stored: set[str] | None = None
-    limited: set[str] | None = None
+    limited: set[str] = field(default_factory=set)
 
 
 _ledgers: WeakKeyDictionary[Attempt, _Ledger] = WeakKeyDictionary()
@@ -63,15 +60,15 @@ async def store_marks(attempt: Attempt) -> set[str]:
         return set()
     ledger = _ledger_of(attempt)
     if ledger.stored is None:
-        ledger.stored = set((await _usage_of(attempt, attempt.task["id"]))["own"])
+        usage = await attempt.api.request("GET", f"{path_of('tasks', attempt.task['id'])}/usage")
+        ledger.stored = set(usage["own"])
+        ledger.limited = kinds_of(usage.get("limited", ()))
 
     missing = ledger.missing | {kind for kind in _REMEDIES if f"{kind}_missing" in ledger.stored}
     reported = kinds_of(attempt.own_reports) | ledger.recorded
     reported |= {kind for kind in _REMEDIES if f"{kind}_reported" in ledger.stored}
     if not missing and not reported:
         return set()
-    if ledger.limited is None:
-        ledger.limited = await _limited_kinds(attempt)
 
     blind = (missing - reported) & ledger.limited
     marks = {f"{kind}_missing" for kind in blind} | {f"{kind}_reported" for kind in reported & ledger.limited}
@@ -88,39 +85,3 @@ async def fail_if_budget_is_blind(attempt: Attempt) -> None:
             f"{_REMEDIES[kind]}, and start every agent with run(). Or report `{kind}` with `use`"
         )
         fail_task(attempt, fatal_error(message, "usage_missing"))
-
-
-async def _limited_kinds(attempt: Attempt) -> set[str]:
-    """A claim says only that some budget applies, so this reads the owner's rules and the nearest task's budget."""
-    task: Any = attempt.task
-    meters: list[str] = []
-    with suppress(Unauthorized):
-        rules = await attempt.api.request("GET", "/api/v1/rules")
-        budgets = [rule for rule in rules if rule.get("then") and _matches(rule.get("match") or {}, task)]
-        meters += [meter for rule in budgets for meter in rule.get("use") or ()]
-
-    # The worker cannot read another owner's tasks.
-    with suppress(NotFound, Unauthorized):
-        while not (budget := (await _usage_of(attempt, task["id"]))["budget"]) and task.get("parent_task_id"):
-            task = await attempt.api.request("GET", path_of("tasks", task["parent_task_id"]))
-        meters += budget or ()
-    return kinds_of(meters)
-
-
-def _matches(required: dict[str, str], task: Any) -> bool:
-    """Returns whether a rule's `match` may select the task. The worker does not know the tag `buyer`."""
-    tags: dict[str, Any] = {
-        "buyer": required.get("buyer"),
-        **(task.get("tags") or {}),
-        "capability": task["capability"],
-        "user": task.get("external_client"),
-        "conversation": task.get("conversation_id"),
-    }
-    return all(
-        tags[name].lower() == value.lower() if name == "capability" else tags.get(name) == value
-        for name, value in required.items()
-    )
-
-
-async def _usage_of(attempt: Attempt, task_id: str) -> Any:
-    return await attempt.api.request("GET", f"{path_of('tasks', task_id)}/usage")

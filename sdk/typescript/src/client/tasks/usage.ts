@@ -41,6 +41,8 @@ export interface TaskUsage {
   /** The usage of each step, keyed by step name. */
   steps: Record<string, Sums>;
   budget: Sums | null;
+  /** The meters that your budgets limit for this task, including those of its ancestors and of your rules. */
+  limited?: string[];
 }
 
 const FIELDS = { per: "per", every: "every", tags: "tags", since: "since", before: "before" };
