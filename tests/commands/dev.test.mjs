@@ -254,6 +254,26 @@ describe("on a node that runs", () => {
     assert.equal(await (await command(project, "run", "fail", "x").says(/no way/)).ended, 1);
   });
 
+  test("run says at which step its task is held, and ends after a rollback", async (t) => {
+    const project = await open(t);
+    const deploy = (step) =>
+      project.startFile(
+        `${step}.mjs`,
+        `import { Worker } from "muster-agents";
+        await new Worker().task("order", async (task) => [await task.step("${step}", () => 1), await task.ask("Ship?")]).run();`,
+      );
+
+    const first = await deploy("charge");
+    const running = await command(project, "run", "order", "x").says(/Ship\?/);
+    await first.kill("SIGTERM");
+    await deploy("bill");
+    running.process.stdin.write("yes\n");
+    await running.says(/The task is held at .*charge/);
+
+    await deploy("charge");
+    assert.deepEqual(JSON.parse((await running.succeeds()).out), [1, "yes"]);
+  });
+
   test("run says when no worker is there, and Ctrl-C cancels its task", async (t) => {
     const project = await open(t);
     const running = await command(project, "run", "typo", "x").says(/No worker for "typo"/);

@@ -74,6 +74,11 @@ const CASES = {
     script: [["race", ["a", [sleep(1), sleep(2), step("late")]], ["b", [required(2)]]]],
     error: /not answered in time/,
   },
+  "a wait from outside a race that could have changed the winner fails the task": {
+    script: [["raceWithOutside", [event(1)], [sleep(2)]]],
+    keepsSlot: true,
+    error: /the winner is uncertain/,
+  },
   "a retry keeps the times of its sleep and its event": { race: [[event(3)], [sleep(4)]], isRetried: true },
   "a retry keeps a sleep that ended before its event": { race: [[sleep(2)], [event(3)]], isRetried: true },
   "an event that came in time is received": { script: [event(3, 4 * HOUR_MS, "none")], result: 3 },
@@ -107,7 +112,7 @@ describe("a worker that comes late", { timeout: 300_000 }, () => {
     );
 
   async function allWait() {
-    const listeners = runs.filter(({ steered }) => steered).map(({ task }) => task.id);
+    const listeners = runs.filter(({ steered, keepsSlot }) => steered || keepsSlot).map(({ task }) => task.id);
     for (const capability of [...LANGUAGES, "script"])
       await until("the tasks are parked", async () =>
         (await openTasks(capability)).every(({ id, waiting_for }) => waiting_for.length > 0 || listeners.includes(id)),

@@ -214,7 +214,7 @@ test("work that was done after the backup waits for a release, and then has the 
 
 test("a message and a turn that a released task sends again have the same keys", async (t) => {
   const { server, fleet, backUp, restore } = await operate(t);
-  const agent = await fleet.agent();
+  const agent = await fleet.agent({ capabilities: [fleet.capability, "remind"] });
   await server.ok("PUT", "/api/v1/agents/me", { key: agent.key, body: { handlers: { "on:note": {} } } });
   const sender = await fleet.give();
 

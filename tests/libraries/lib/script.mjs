@@ -236,6 +236,10 @@ const INSTRUCTIONS = {
   stepOf: (task, name, script) => task.step(name, (given) => run(task, given), script),
   key: async (task) => note(task, `key ${await task.idempotencyKey()}`),
   /** Each branch is a name and a script. */
+  raceWithOutside(task, outsideScript, otherScript) {
+    const outside = run(task, outsideScript);
+    return task.race({ late: () => outside.then(() => new Promise(() => {})), other: () => run(task, otherScript) });
+  },
   async race(task, ...branches) {
     const { name, value } = await task.race(
       Object.fromEntries(branches.map(([name, script]) => [name, () => run(task, script)])),

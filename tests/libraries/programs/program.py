@@ -221,6 +221,16 @@ async def run_map(task: "muster_agents.Task", inputs: list, limit: int, each: li
     return results
 
 
+async def race_with_outside(task: "muster_agents.Task", outside_script: list, other_script: list) -> object:
+    outside = asyncio.create_task(run(task, outside_script))
+
+    async def late() -> None:
+        await asyncio.shield(outside)
+        await asyncio.Event().wait()
+
+    return await task.race(late=late(), other=run(task, other_script))
+
+
 def reference_of(task: "muster_agents.Task", name: str) -> object:
     references = {
         "id": lambda: task.id,
@@ -381,6 +391,8 @@ async def execute(task, instruction):
             note(task, f"key {await task.idempotency_key()}")
         case "race", *branches:
             return list(await task.race(**{name: run(task, script) for name, script in branches}))
+        case "raceWithOutside", outside_script, other_script:
+            return await race_with_outside(task, outside_script, other_script)
         case "map", scripts, limit, *each:
             return await run_map(task, [{"options": script} for script in scripts], limit, each)
         case "approve", prompt, id:

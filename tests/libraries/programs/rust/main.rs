@@ -168,6 +168,28 @@ async fn event(task: &Task, instruction: &Value) -> Result<Value> {
     })
 }
 
+async fn race_with_outside(
+    task: &Task,
+    [outside_script, other_script]: [&Value; 2],
+) -> Result<Value> {
+    let (sender, outside_ended) = tokio::sync::oneshot::channel();
+    let outside = async {
+        let _ = sender.send(run(task, outside_script).await?);
+        Ok(())
+    };
+    let late = async {
+        let _ = outside_ended.await;
+        std::future::pending::<Result<Value>>().await
+    };
+
+    let race = task
+        .race()
+        .branch("late", late)
+        .branch("other", run(task, other_script));
+    let ((), winner) = tokio::try_join!(outside, race.into_future())?;
+    Ok(json!(winner))
+}
+
 async fn approve(task: &Task, [prompt, id, timeout]: [&Value; 3]) -> Result<bool> {
     let approval = task.approve(text(prompt)).id(text(id)).to("owner");
     if timeout.is_null() {
@@ -196,6 +218,7 @@ async fn execute(task: &Task, instruction: &Value) -> Result<Value> {
             });
             json!(race.await?)
         }
+        "raceWithOutside" => Box::pin(race_with_outside(task, [a, b])).await?,
         "map" => {
             let inputs = list(a).iter().map(|script| json!({ "options": script }));
             map(task, inputs.collect(), b, c).await?
