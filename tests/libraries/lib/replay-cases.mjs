@@ -399,6 +399,21 @@ export const HOLD_CASES = {
     assert.equal((await task.result()).at(-1), true);
   },
 
+  async "a step parks at a reworded question although the old wording has an answer"(projects) {
+    const project = await projects.fresh();
+    const old = await project.worker(ONE_SLOT);
+    const task = await project.submit([step("tool", ["byRelease", [["ask", "Old?"]], [["ask", "New?"]]])]);
+    await project.parked(task);
+    await old.kill("SIGTERM");
+    await answer(task, "old");
+
+    await project.worker(NEW_RELEASE);
+    await until("it asks the new question", async () => (await questionOf(task)).prompt === "New?");
+    await project.parked(task);
+    await answer(task, "new");
+    assert.equal(await task.result(), "new");
+  },
+
   async "a question that a deploy has removed is withdrawn although a later step fails"(projects) {
     const project = await projects.fresh();
     const question = ["byRelease", [["approve", "Old?", "old"]], []];

@@ -672,7 +672,9 @@ class Replay:
     def _expect_no_waiting_question(self, scope: Scope) -> None:
         """Each version of the code reaches only its own wording of a question."""
         for record in filter(_is_waiting_question, self.records.children_of(scope.key)):
-            self.records.put(record["key"], {"state": {**state_of(record), "optional": True}})
+            # A task is kept only if no record is pending, so the flag must not be written again.
+            if not state_of(record).get("optional"):
+                self.records.put(record["key"], {"state": {**state_of(record), "optional": True}})
 
     def check_waits(self) -> None:
         """Call this before the task is parked.

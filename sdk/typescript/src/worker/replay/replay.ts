@@ -673,7 +673,8 @@ export class Replay {
   /** Each version of the code reaches only its own wording of a question. */
   #expectNoWaitingQuestion(scope: Scope): void {
     for (const { key, state } of this.records.inside(scope.key).filter(isWaitingQuestion)) {
-      this.records.put(key, { state: { ...state, optional: true } });
+      // A task is kept only if no record is pending, so the flag must not be written again.
+      if (!state?.optional) this.records.put(key, { state: { ...state, optional: true } });
     }
   }
 
