@@ -85,6 +85,19 @@ export const REPLAY_CASES = {
     assert.deepEqual([project.notes(task), await warningsOf(task)], [["charge", "ship", "notify", "ship"], []]);
   },
 
+  async "a retry need not reach such a step inside another step, also in a later attempt"(projects) {
+    const project = await projects.withWorker();
+    const notify = ["stepWith", { name: "notify", reversesNothing: true }, [["note", "notify"]]];
+    const ship = noting("ship", ["once", "ship", [["fatal", "closed"]]]);
+    const task = await project.submit([
+      step("order", ["rethrow", [ship], [notify]], ["first", [["retry", 0]]], noting("pack")),
+    ]);
+    await failureOf(task);
+    const retry = await task.retry();
+    await retry.result();
+    assert.deepEqual(project.notes(task, retry), ["ship", "notify", "ship", "pack"]);
+  },
+
   async "a child or a cleanup whose input varies fails the task at once, and the handler cannot catch that"(projects) {
     const project = await projects.withWorker(ONE_SLOT);
     for (const how of ["call", "start", "map", "defer"]) {

@@ -167,8 +167,9 @@ class Failures:
         blamed = dict.fromkeys([*causing, *latest])
         if not causing:
             self._note_varying_path(failure for failure in inside if failure not in blamed)
-        if not (outer.recorded_path and outer.recorded_path.skipped_effects()):
-            self._note_optional_steps(outer)
+        for rerun in (outer, *(failure.scope for failure in blamed)):
+            if not (rerun.recorded_path and rerun.recorded_path.skipped_effects()):
+                self._note_optional_steps(rerun)
 
         moved_scope_keys = {outer.key}
         failed_records = []

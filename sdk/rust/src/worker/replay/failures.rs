@@ -191,6 +191,9 @@ impl Failures {
         let blamed = self.take_blamed(cause, outer);
         if !skips_effects {
             flag_optional_steps(records, outer);
+            for failure in &blamed {
+                flag_optional_steps(records, &failure.key);
+            }
         }
 
         let mut moved = BTreeSet::from([outer.to_owned()]);

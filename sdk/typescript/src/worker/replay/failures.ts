@@ -132,7 +132,9 @@ export class Failures {
     const causes = failuresBehind(cause, outer, candidates);
     const unhandled = new Set([...causes, ...candidates.filter(isLatest)]);
     if (causes.length === 0) this.#flagVaryingPath(inside.filter(({ scope }) => scope.parent === outer));
-    if (!outer.recordedPath?.hasSkippedEffects) this.#flagOptionalSteps(outer);
+    for (const rerun of [outer, ...[...unhandled].map(({ scope }) => scope)]) {
+      if (!rerun.recordedPath?.hasSkippedEffects) this.#flagOptionalSteps(rerun);
+    }
 
     const movedScopes = new Set([outer.key]);
     const failed = [...unhandled].map(({ scope }) => {
