@@ -67,8 +67,6 @@ async def store_marks(attempt: Attempt) -> set[str]:
     missing = ledger.missing | {kind for kind in _REMEDIES if f"{kind}_missing" in ledger.stored}
     reported = kinds_of(attempt.own_reports) | ledger.recorded
     reported |= {kind for kind in _REMEDIES if f"{kind}_reported" in ledger.stored}
-    if not missing and not reported:
-        return set()
 
     blind = (missing - reported) & ledger.limited
     marks = {f"{kind}_missing" for kind in blind} | {f"{kind}_reported" for kind in reported & ledger.limited}

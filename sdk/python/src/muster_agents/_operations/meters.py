@@ -14,12 +14,13 @@ import asyncio
 import uuid
 from collections import Counter
 from collections.abc import Awaitable, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from contextvars import ContextVar
 from weakref import WeakSet
 
 from .._attempt.attempt import Attempt
 from .._replay.scope import Scope, UsageReports, Wait
+from .._shared.context_vars import set_within
 from .._shared.documents import UsageReport
 from .._shared.errors import Fatal, MusterError
 from .._shared.options import Amount
@@ -43,14 +44,8 @@ def exempt_from_budget() -> Iterator[None]:
 
     Do not use this for a step that runs the application's code.
     """
-    token = is_budget_exempt.set(True)
-    try:
+    with set_within(is_budget_exempt, True):
         yield
-    finally:
-        # The garbage collector may close the caller's coroutine. This block then runs in a different
-        # `contextvars` context, where `reset` fails.
-        with suppress(ValueError):
-            is_budget_exempt.reset(token)
 
 
 # The attempts that cannot be parked while they wait for capacity. The test kit answers their budgets' questions.

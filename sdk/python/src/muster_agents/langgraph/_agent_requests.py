@@ -9,13 +9,14 @@ because the answer is still written when its node ends.
 
 import functools
 import inspect
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Callable
 from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Any
 
 from langgraph.pregel._loop import PregelLoop
+
+from .._shared.context_vars import set_within
 
 # The variables in which the agent's node keeps the innermost functions.
 _REQUEST_FUNCTIONS = ("_execute_model_async", "_execute_model_sync")
@@ -51,22 +52,11 @@ def mark_agent_requests(loop: PregelLoop) -> None:
 
 def _with_mark(original: Callable[..., Any]) -> Callable[..., Any]:
     def request(*args: Any, **options: Any) -> Any:
-        with _marking():
+        with set_within(_current_mark, _Mark()):
             return original(*args, **options)
 
     async def request_async(*args: Any, **options: Any) -> Any:
-        with _marking():
+        with set_within(_current_mark, _Mark()):
             return await original(*args, **options)
 
     return functools.wraps(original)(request_async if inspect.iscoroutinefunction(original) else request)
-
-
-@contextmanager
-def _marking() -> Iterator[None]:
-    token = _current_mark.set(_Mark())
-    try:
-        yield
-    finally:
-        # `reset` fails if the garbage collector closes the caller's coroutine in another context.
-        with suppress(ValueError):
-            _current_mark.reset(token)

@@ -7,7 +7,7 @@ the wrapper changes nothing.
 """
 
 from collections.abc import AsyncIterator, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import Any
 
@@ -15,6 +15,7 @@ from agents.models.chatcmpl_helpers import ChatCmplHelpers
 from agents.models.chatcmpl_stream_handler import ChatCmplStreamHandler
 
 from .._frameworks.model_usage import ModelUsage, openai_usage
+from .._shared.context_vars import set_within
 
 
 class ObservedResponse:
@@ -42,14 +43,8 @@ _content_filter_refusal = ChatCmplHelpers.content_filter_refusal
 @contextmanager
 def observing() -> Iterator[ObservedResponse]:
     observed = ObservedResponse()
-    token = _current.set(observed)
-    try:
+    with set_within(_current, observed):
         yield observed
-    finally:
-        # `reset` fails if the garbage collector closes the caller's coroutine, because that happens in
-        # another context.
-        with suppress(ValueError):
-            _current.reset(token)
 
 
 async def _chunks(stream: AsyncIterator[Any], observed: ObservedResponse) -> AsyncIterator[Any]:

@@ -5,7 +5,7 @@ only start again. So its first finished tool call leaves a record, and a later t
 """
 
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass
 
@@ -14,6 +14,7 @@ from .._frameworks.failures import fail_task
 from .._operations.background import run_once
 from .._operations.meters import exempt_from_budget
 from .._operations.steps import Step
+from .._shared.context_vars import set_within
 from .._shared.errors import Fatal
 from ._unsupported import STORE_OPTIONS
 
@@ -44,13 +45,8 @@ def as_one_step(attempt: Attempt, agent_name: str) -> Iterator[None]:
         )
         fail_task(attempt, Fatal(message))
 
-    token = _current_run.set(_OneStepRun(attempt))
-    try:
+    with set_within(_current_run, _OneStepRun(attempt)):
         yield
-    finally:
-        # `reset` fails if the garbage collector closes the caller's coroutine in another context.
-        with suppress(ValueError):
-            _current_run.reset(token)
 
 
 async def note_finished_tool() -> None:

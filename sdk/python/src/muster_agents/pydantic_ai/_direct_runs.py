@@ -7,7 +7,7 @@ models of a `FallbackModel`. Outside Muster's `run`, the replacements only call 
 """
 
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass
 from functools import wraps
@@ -24,6 +24,7 @@ from .._frameworks.model_usage import ModelMeter, current_meter
 from .._frameworks.uncounted_runs import note_uncounted_run
 from .._replay.records import FORMAT
 from .._replay.scope import Scope
+from .._shared.context_vars import set_within
 from .._shared.errors import Fatal
 from ._usage import DelegatedUsage, current_delegated
 
@@ -37,13 +38,8 @@ _original_chain = FallbackModel._chain
 @contextmanager
 def rejecting_direct_runs(scope: Scope | None) -> Iterator[None]:
     """Rejects the direct runs that begin in this scope, and not in a step inside it. None allows them all."""
-    token = _hook_scope.set(scope)
-    try:
+    with set_within(_hook_scope, scope):
         yield
-    finally:
-        # `reset` fails if the garbage collector closes the caller's coroutine in another context.
-        with suppress(ValueError):
-            _hook_scope.reset(token)
 
 
 @dataclass
