@@ -274,8 +274,10 @@ describe("subscriptions across a close", () => {
   test("a peer that keeps changing its subscriptions leaves a bounded number of positions", async () => {
     await publish("runs/many", 1);
     const count = async () => {
-      const endsAfter = Date.now() + aheadMs + HOUR_MS;
-      const query = `SELECT 'rows=' || count(*) FROM app_positions WHERE ends_at > ${endsAfter}`;
+      // Positions end sooner than these rows, and checkpoints end later.
+      const now = Date.now() + aheadMs;
+      const period = `${now + HOUR_MS} AND ${now + 23 * HOUR_MS + 60_000}`;
+      const query = `SELECT 'rows=' || count(*) FROM app_positions WHERE ends_at BETWEEN ${period}`;
       return Number(/rows=(\d+)/.exec(JSON.stringify(await world.cluster.postgres.query(query)))[1]);
     };
     await world.cluster.postgres.query("DELETE FROM app_positions");
@@ -285,9 +287,8 @@ describe("subscriptions across a close", () => {
       const subscribe = (n) => peer.ask({ type: "subscribe", channel: `runs/many?last=${round * 90 + n + 1}` });
       for (const { type } of await Promise.all(range(90).map(subscribe))) assert.equal(type, "ack");
       peer.socket.terminate();
-      await until("the node has noticed", async () => (await publish("runs/many", 1)).body.delivered === 0);
+      await becomes(count, Math.min(round * 90, 200) + 90);
     }
-    await becomes(count, 200 + 90);
   });
 
   test("a peer that returns too late to resume is told of the gap, once", async () => {

@@ -258,7 +258,8 @@ impl ResumePositions {
         let last_end = rows.iter().find(|row| row.connection == id).copied();
 
         if rows.len() > LAST_ENDS_MAX {
-            rows.sort_by_key(|row| Reverse(row.expires_at));
+            // Subscriptions that begin together must agree on the rows, also among equally old ones.
+            rows.sort_by_key(|row| Reverse((row.expires_at, row.connection)));
             self.remove(rows.split_off(LAST_ENDS_MAX));
         }
         Ok(last_end)
