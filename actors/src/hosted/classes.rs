@@ -49,7 +49,7 @@ pub struct ClassAssignment {
     pub data_warning: Option<String>,
 }
 
-/// Returns what the class's instances would lose if the other kind of host ran them next. Muster's
+/// Returns what would happen to the class's instances if the other kind of host ran them next. Muster's
 /// `Agent` and a Cloudflare project store state and schedules in different places.
 fn host_kind_warning(class: &AgentClass) -> Option<String> {
     if class.instances == 0 || class.project_keys.is_empty() {
@@ -62,8 +62,8 @@ fn host_kind_warning(class: &AgentClass) -> Option<String> {
         "Muster's Agent"
     };
     Some(format!(
-        "If {other_kind} hosts this class next, the instances lose their state and schedules, and keep \
-         only their SQL tables and key-value storage. In that case, first copy what you need into a table."
+        "If {other_kind} hosts this class next, an instance that has a state or schedules does not \
+         start. In that case, first move them into a SQL table."
     ))
 }
 
