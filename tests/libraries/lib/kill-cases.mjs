@@ -3,6 +3,7 @@
 import assert from "node:assert/strict";
 import { random } from "../../chaos/scenario.mjs";
 import { Proxy } from "../../harness/proxy.mjs";
+import { until } from "../../harness/server.mjs";
 import { sized } from "../../harness/size.mjs";
 import { afterSteps, compareWithUndisturbed } from "./made-up.mjs";
 import { partsOf, textOf } from "./project.mjs";
@@ -90,6 +91,32 @@ export const KILL_CASES = {
       },
     );
     project.t.diagnostic(JSON.stringify(seen));
+  },
+  async "a worker killed just after it has created a child creates no second one for another input"(projects) {
+    for (const how of ["call", "map", "start"]) {
+      const project = await projects.fresh();
+      const proxy = await Proxy.before(project.server);
+      project.t.after(() => proxy.end());
+      const worker = await project.worker({ env: { MUSTER_URL: proxy.url } });
+      // Nothing passes after the request's body.
+      let hasRequested = false;
+      proxy.passes = (data) => {
+        const isTooLate = hasRequested;
+        hasRequested ||= data.includes('"children":');
+        return !isTooLate;
+      };
+
+      const task = await project.submit([["refer", how, "time", []]]);
+      await until("the child exists", async () => (await project.children(task)).length > 0);
+      await worker.kill();
+      await project.worker();
+      const { hold } = await until("the task is held or has ended", async () => {
+        const view = await task.get();
+        return (view.hold || view.completed_at) && view;
+      });
+      assert.equal((await project.children(task)).length, 1, how);
+      assert.match(hold.message, /input/, how);
+    }
   },
   "a worker killed at any request repeats no child, approval or stored step": (projects) =>
     killAtEveryRequest(projects, [research("a"), APPROVE], ["a", true], 1),

@@ -251,6 +251,9 @@ class ChildCreator:
         await asyncio.sleep(0)
         await self._attempt.keeping.until_thawed()
         while not self._attempt.has_ended and (batch := self._take_batch()):
+            # No child may exist before the record of its call does.
+            if not await self._attempt.store_records():
+                break
             try:
                 await self._send(batch)
             except Exception as error:

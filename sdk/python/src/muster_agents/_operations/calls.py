@@ -1,9 +1,9 @@
 """Implements `task.call`, which runs one child task, and `task.map`, which runs one child for each of many
 inputs.
 
-Each call is stored on the server as a *record*, first with the child's id and later with the child's result.
-A replay uses the record instead of creating the child again. The call also writes a `task` part to the
-parent's output stream, which shows the child's status to readers.
+Each call is stored on the server as a *record*. The record is stored before the child is requested, so that a
+replay notices a changed input even after a crash. It then gets the child's id, and later the child's result.
+The call also writes a `task` part to the parent's output stream, which shows the child's status to readers.
 
 The `await_turn_*` calls matter only inside `task.race`. They make a branch of the race wait until it is
 certain that no other branch can finish before it.
@@ -88,27 +88,10 @@ def _check_input(record: Record, input_digest: str, name: object) -> None:
         )
 
 
-def _check_child(child: Child, task: TaskRequest) -> None:
-    """Fails if the server returned a child that belongs to a different call.
-
-    This happens if an earlier attempt began the calls in a different order, and crashed before recording
-    them.
-    """
-    has_capability = (
-        child["capability"].strip().lower() == task.get("capability", child["capability"]).strip().lower()
-    )
-    agreements = {str(id).lower() for id in (child.get("agreement_id"), task.get("agreement_id")) if id}
-    if not has_capability or len(agreements) > 1:
-        raise ReplayDiverged(
-            f"the calls to {task['provider_agent_id']} started in a different order than in an earlier "
-            "attempt. Give each call an id, so that a replay can find the call's recorded result"
-        )
-
-
 def _child_request(task: TaskRequest, key: str, record: Record) -> ChildRequest:
     """Builds the request for a child, with an idempotency key that makes the request safe to repeat.
 
-    If an earlier try of the call was cancelled (its record is "withdrawn"), the key gets a suffix. With the
+    If the child of an earlier try was cancelled (the record is "withdrawn"), the key gets a suffix. With the
     old key, the server would return the cancelled child instead of creating a new one.
     """
     if record.get("status") != "withdrawn" and (rejected := state_of(record).get("rejected")):
@@ -119,13 +102,19 @@ def _child_request(task: TaskRequest, key: str, record: Record) -> ChildRequest:
             "record": record["number"] if is_inherited else rejected.get("record"),
         }
 
-    suffix = f"-{record['tries']}" if record.get("status") == "withdrawn" else ""
+    suffix = f"-{record['tries']}" if record.get("status") == "withdrawn" and "child" in record else ""
     # An earlier child of this call may have finished some steps. Sending the record's number lets the new
     # child skip those steps. We want that in two cases. In the first, this task is a retry, and the retry has
     # reset the record to `pending`. In the second, the handler cancelled the call itself, in this task or
     # in one that this task retries.
     number = record["number"] if record.get("status") in ("pending", "withdrawn") else None
     return {"task": {**task, "key": digest(key) + suffix}, "record": number}
+
+
+def _note_new_try(attempt: Attempt, record: Record) -> None:
+    """Marks a call that requests a child again. The status stays, because the request depends on it."""
+    if record["status"] in ("withdrawn", "failed"):
+        attempt.replay.records.put(record["key"], {"state": {**state_of(record), "requested": True}})
 
 
 async def _outcome_fields(attempt: Attempt, child: Child, text: str | None = None) -> RecordChanges:
@@ -172,9 +161,11 @@ async def _run_child(
             child_task = await attempt.api.request("GET", path_of("tasks", child_id))
             await attempt.resume_waiting(scope, record, _task_part(child_task | {"status": "pending"}, True))
     else:
+        if record:
+            _note_new_try(attempt, record)
+        else:
+            attempt.replay.record(scope, {"status": "running"})
         child = await _create_child(attempt, scope, _child_request(task, scope.key, record))
-        if scope.operation.variant:
-            _check_child(child, task)
         child_id = child["id"]
         await attempt.begin(scope, {"child": child_id}, _task_part(child, is_streamed))
 
@@ -421,10 +412,24 @@ class _MapRun:
             self._running_count += 1
             task = self._build_task(self._inputs[index])
             request = _child_request(task, self._key_of(index), self.record(index))
+            self._record_request(index)
             done = functools.partial(self._on_created, index)
             self._attempt.children.create(
                 PendingChild(request, done, lambda: not (self.is_closed or self._parent.is_aborted))
             )
+
+    def _record_request(self, index: int) -> None:
+        if record := self.record(index):
+            _note_new_try(self._attempt, record)
+            return
+        changes: RecordChanges = {
+            "kind": "call",
+            "name": f"{self._label}[{index}]",
+            "digest": self._digests[index],
+            "status": "running",
+            "state": self._state or None,
+        }
+        self._attempt.replay.put(self._parent, self._key_of(index), changes)
 
     async def _commit_created(self, scope: Scope) -> None:
         replay = self._attempt.replay
@@ -432,33 +437,30 @@ class _MapRun:
         self._created = []
 
         def write(index: int, child: Child) -> str:
-            identity: RecordChanges = {
-                "kind": "call",
-                "name": f"{self._label}[{index}]",
-                "digest": self._digests[index],
-                "child": child["id"],
-                "state": self._state or None,
-            }
-            progress: RecordChanges = {
+            record = self.record(index)
+            changes: RecordChanges = {
                 "status": "waiting",
-                "tries": self.record(index).get("tries", 0) + 1,
+                "child": child["id"],
+                "tries": record.get("tries", 0) + (record["status"] != "running"),
                 "started_ms": replay.now(),
+                "state": self._state or None,
             }
             scope.buffered_parts.append(_task_part(child))
             self._watch(index, child["id"])
-            return replay.put(self._parent, self._key_of(index), identity | progress)["key"]
+            return replay.put(self._parent, record["key"], changes)["key"]
 
         if children := [(index, child) for index, child in created if isinstance(child, dict)]:
-            if self._state:
-                for index, child in children:
-                    _check_child(child, self._build_task(self._inputs[index]))
             await self._attempt.commit(scope, lambda: [write(*pair) for pair in children])
 
-        for _, outcome in created:
-            if isinstance(outcome, Exception):
-                scope.operation = dataclasses.replace(scope.operation, kind="call", label=self._label)
-                record_rejection(self._attempt, scope, outcome, {})
-                raise outcome
+        errors = {index: outcome for index, outcome in created if isinstance(outcome, Exception)}
+        for index in errors:
+            if self.record(index)["status"] != "pending":
+                replay.records.put(self._key_of(index), {"status": "withdrawn", "state": self._state or None})
+        if errors:
+            error = next(iter(errors.values()))
+            scope.operation = dataclasses.replace(scope.operation, kind="call", label=self._label)
+            record_rejection(self._attempt, scope, error, {})
+            raise error
 
     async def _await_race_turn(self, scope: Scope) -> None:
         outcomes = self._attempt.outcomes

@@ -66,7 +66,8 @@ def _has_child(record: Record) -> bool:
     """Returns whether the record of a call, or of the step that starts a child, may stand for a child task."""
     if record["kind"] == "step":
         return record["status"] not in ("caught", "failed", "withdrawn")
-    return record["status"] != "withdrawn" and "rejected" not in state_of(record)
+    state = state_of(record)
+    return "requested" in state or (record["status"] != "withdrawn" and "rejected" not in state)
 
 
 def _precedes_every_failure(record: Record, rerun_names: set[str], stored: Records) -> bool:

@@ -730,10 +730,10 @@ class Replay:
     def _restore(self, scope: Scope, record: Record) -> None:
         status = record["status"]
         state = state_of(record)
-        # The record still applies if the operation has finished, is waiting, or is a call whose child failed.
-        # In all other cases, the operation starts a new try.
-        has_failed_child = status == "failed" and record["kind"] == "call" and "rejected" not in state
-        continues_record = is_finished(record) or status == "waiting" or has_failed_child
+        # The record still applies if the operation has finished, is waiting, or is a call that would get the same
+        # child again. In all other cases, the operation starts a new try.
+        keeps_child = status in ("running", "failed") and record["kind"] == "call" and "rejected" not in state
+        continues_record = is_finished(record) or status == "waiting" or keeps_child
         scope.is_restored = True
         scope.is_recorded = continues_record
         scope.tries = record.get("tries", 0) + (0 if continues_record else 1)

@@ -410,6 +410,7 @@ impl Replay {
         // operation runs again as a new try.
         let continues = status.is_finished()
             || status == RecordStatus::Waiting
+            || (status == RecordStatus::Running && record.kind == RecordKind::Call)
             || (status == RecordStatus::Failed && !record.is_repeatable());
         scope.is_restored = true;
         scope.is_recorded = continues;

@@ -283,9 +283,10 @@ fn precedes_every_failure(record: &Record, rerun_names: &HashSet<&str>, records:
 /// Returns whether the record of a call, or of a step that starts a child, may stand for a child.
 fn has_child(record: &Record) -> bool {
     let has_failed = matches!(record.status, RecordStatus::Caught | RecordStatus::Failed);
-    record.status != RecordStatus::Withdrawn
-        && record.state.rejected.is_none()
-        && !(record.kind == RecordKind::Step && has_failed)
+    let has_no_child = record.status == RecordStatus::Withdrawn
+        || record.state.rejected.is_some()
+        || (record.kind == RecordKind::Step && has_failed);
+    record.state.requested || !has_no_child
 }
 
 /// If a key identifies a child or a cleanup by its input, returns the part of the name before the

@@ -657,6 +657,15 @@ export class Attempt {
     await this.changed.until(() => this.#isLost || this.#wasRequestRejected || replay.outbox.isFlushed);
   }
 
+  /** Waits until the server has all records. Returns false if the attempt ends first. */
+  async storeRecords(): Promise<boolean> {
+    const { replay } = this;
+    const commitNumber = replay.records.hasPending ? replay.save() : replay.outbox.lastCommitNumber;
+    this.sendOutbox();
+    await this.changed.until(() => this.hasEnded || replay.outbox.storedCommits >= commitNumber);
+    return !this.hasEnded;
+  }
+
   sendOutbox(): void {
     if (this.keeping.isFrozen) return;
     const next = this.replay.outbox.take();

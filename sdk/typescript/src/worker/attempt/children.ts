@@ -256,6 +256,8 @@ export class Children {
 
   async #sendAll(): Promise<void> {
     for (let batch = this.#takeBatch(); batch.length > 0 && !this.#attempt.hasEnded; batch = this.#takeBatch()) {
+      // No child may exist before the record of its call does.
+      if (!(await this.#attempt.storeRecords())) break;
       await this.#send(batch).catch((error: Error) => batch.forEach((creation) => creation.done(error)));
     }
     this.#isCreating = false;

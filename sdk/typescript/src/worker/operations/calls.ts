@@ -1,6 +1,7 @@
 // Implements `task.call`, which runs one child task, and `task.map`, which runs one child task for each input. The
 // server stores a record for each child. When the handler runs again from the start (a replay), each call uses its
-// record to find the existing child.
+// record to find the existing child. The record is stored before the child is requested, so that a replay notices a
+// changed input even after a crash.
 //
 // With the `stream` option, a call also copies the child's live output to the parent's stream.
 //
@@ -113,7 +114,7 @@ function creationRequest(task: Fields, key: string, record: StepRecord | undefin
   if (rejected?.key && record?.status !== "withdrawn")
     return { task: { ...task, key: rejected.key }, record: rejected.record };
 
-  const suffix = record?.status === "withdrawn" ? `-${record.tries}` : "";
+  const suffix = record?.status === "withdrawn" && record.child ? `-${record.tries}` : "";
   // A new child can pick up the work of the call's earlier child. It does so if this task is a retry that inherited the
   // call unfinished (`pending`), or if the handler cancelled the call itself (`withdrawn`).
   const continues = record?.status === "pending" || record?.status === "withdrawn";
@@ -121,6 +122,11 @@ function creationRequest(task: Fields, key: string, record: StepRecord | undefin
     task: { ...task, key: digest(key) + suffix },
     record: continues && !rejected ? record.number : undefined,
   };
+}
+
+/** Marks a call that requests a child again. The status stays, because the request depends on it. */
+function noteNewTry({ replay }: Attempt, { key, status, state }: StepRecord): void {
+  if (status === "withdrawn" || status === "failed") replay.records.put(key, { state: { ...state, requested: true } });
 }
 
 // Returns the record fields that describe the outcome of a child that has ended.
@@ -184,6 +190,8 @@ async function runCall(attempt: Attempt, scope: Scope, task: Fields, record: Ste
 
   let id = record?.status === "waiting" ? record.child : undefined;
   if (!id) {
+    if (record) noteNewTry(attempt, record);
+    else replay.record(scope, { status: "running" });
     const child = await createChild(attempt, scope, creationRequest(task, scope.key, record));
     id = child.id;
     await attempt.commitWaiting(scope, { child: id }, taskPart(child, isStreamed));
@@ -281,7 +289,6 @@ class MapRun {
    * The state that every child's record stores. If the target is an agent id, it contains the hash from `variantOf`.
    */
   readonly #state: RecordState;
-  readonly #capability: string | undefined;
   /** The indexes of the inputs that have no child yet, in reverse order. */
   readonly #unstartedIndexes: number[] = [];
   /** The input index of each open child, by the child's id. */
@@ -308,7 +315,6 @@ class MapRun {
   ) {
     const variant = id ? undefined : variantOf(target, options);
     this.#state = variant === undefined ? {} : { variant };
-    this.#capability = variant && options.capability?.trim().toLowerCase();
     this.#attempt = attempt;
     this.#parent = attempt.scope();
     this.#digests = digestsOf(target, inputs, options);
@@ -442,12 +448,24 @@ class MapRun {
       };
       const isNeeded = (): boolean => !this.isClosed && !this.#parent.isAborted;
 
-      this.#attempt.children.create({
-        request: creationRequest(task, key, this.#attempt.replay.records.get(key)),
-        done,
-        isNeeded,
-      });
+      const request = creationRequest(task, key, this.#attempt.replay.records.get(key));
+      this.#recordRequest(index);
+      this.#attempt.children.create({ request, done, isNeeded });
     }
+  }
+
+  #recordRequest(index: number): void {
+    const { replay } = this.#attempt;
+    const record = replay.records.get(this.#keyOf(index));
+    if (record) return noteNewTry(this.#attempt, record);
+
+    replay.put(this.#parent, this.#keyOf(index), {
+      kind: "call",
+      name: `${asText(this.id || this.target)}[${index}]`,
+      digest: this.#digests[index],
+      status: "running",
+      state: this.#state,
+    });
   }
 
   async #commitCreated(scope: Scope): Promise<void> {
@@ -457,25 +475,9 @@ class MapRun {
       outcome instanceof Error ? [] : [{ index, child: outcome }],
     );
 
-    // Two `task.map` calls to the same agent can have the same key. If an earlier attempt started the two in the
-    // opposite order, the server returns a child of the wrong map. Detect this by comparing the child's capability.
-    for (const { child } of children) {
-      if (this.#capability && child.capability.trim().toLowerCase() !== this.#capability) this.#diverge();
-    }
-
     const write = ({ index, child }: (typeof children)[number]): string => {
-      const key = this.#keyOf(index);
-      const name = `${asText(this.id || this.target)}[${index}]`;
-      const tries = (replay.records.get(key)?.tries ?? 0) + 1;
-
-      const fields = {
-        kind: "call",
-        name,
-        digest: this.#digests[index],
-        child: child.id,
-        tries,
-        started_ms: replay.now(),
-      } as const;
+      const { key, status, tries = 0 } = this.record(index);
+      const fields = { child: child.id, tries: status === "running" ? tries : tries + 1, started_ms: replay.now() };
 
       scope.buffered.push(taskPart(child));
       this.#watch(index, child.id);
@@ -483,6 +485,11 @@ class MapRun {
     };
 
     if (children.length > 0) await this.#attempt.commit(scope, () => children.map(write));
+
+    for (const { index, outcome } of created) {
+      if (outcome instanceof Error && this.record(index).status !== "pending")
+        replay.records.put(this.#keyOf(index), { status: "withdrawn", state: this.#state });
+    }
 
     for (const { outcome } of created) {
       if (!(outcome instanceof Error)) continue;

@@ -44,7 +44,7 @@ export const targetPrefixOf = (key: string): string | undefined => CHILD_KEY.exe
 function namesChild({ kind, status, state }: StepRecord): boolean {
   // The step of `task.start` may have created its child even if the step has not completed.
   if (kind === "step") return status !== "caught" && status !== "failed" && status !== "withdrawn";
-  return kind === "call" && status !== "withdrawn" && !state?.rejected;
+  return kind === "call" && (state?.requested ?? (status !== "withdrawn" && !state?.rejected));
 }
 
 /** Whether the record would have stopped the task with `step_after_failure`, had it followed a failure. */

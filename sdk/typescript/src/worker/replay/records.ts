@@ -76,6 +76,8 @@ export interface RecordState {
    * record number of the request that the server refused.
    */
   rejected?: { key?: string; record?: number | undefined };
+  /** Set if a new try of this withdrawn or rejected call may have created a child. */
+  requested?: boolean;
   /** How many leading items of a failed step's `output` are already final in the stream. */
   final?: number;
   /** True if the failed operation has left final text in the stream. */

@@ -738,7 +738,8 @@ export class Replay {
     const { status, state = {}, tries = 0 } = record;
     // Decide whether the operation continues from its record, by reusing the outcome or resuming the wait. Otherwise
     // the operation runs again as a new try.
-    const continuesRecord = isFinished(record) || status === "waiting" || isFailedChild(record);
+    const keepsChild = isFailedChild(record) || (record.kind === "call" && status === "running");
+    const continuesRecord = isFinished(record) || status === "waiting" || keepsChild;
 
     scope.isRestored = true;
     scope.isRecorded = continuesRecord;

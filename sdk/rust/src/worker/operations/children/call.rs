@@ -1,5 +1,6 @@
 //! Runs one child task and waits for its result. A replay finds the same child through the call's
-//! step record.
+//! step record. The record is stored before the child is requested, so that a replay notices a
+//! changed input even after a crash.
 //!
 //! If the child had already ended in an earlier attempt, the call returns the saved result without
 //! waiting.
@@ -26,7 +27,7 @@ use crate::worker::operations::rejections::{caught_rejection, record_rejection};
 use crate::worker::replay::digests::digest;
 use crate::worker::replay::old_records::{converted_child_text, must_fetch_child};
 use crate::worker::replay::records::{
-    Record, RecordKind, RecordStatus, RejectedRequest, checked_depth,
+    Record, RecordKind, RecordStatus, Records, RejectedRequest, checked_depth,
 };
 use crate::worker::replay::scope::{OperationIdentity, Wait};
 
@@ -218,6 +219,9 @@ async fn create_child(
     let creating = async {
         resolve_provider(&attempt.api, &mut request.task).await?;
         attempt.change(|state| {
+            if !note_new_try(&mut state.replay.records, key) {
+                state.replay.record(key, RecordStatus::Running);
+            }
             state.children.queue.push_back(PendingChild {
                 request,
                 listener: key.clone(),
@@ -437,9 +441,19 @@ pub(crate) fn child_request(submission: Submission) -> Result<Value> {
     checked_depth("a child's input and options", submission.into_request()?)
 }
 
+/// Marks a call that requests a child again, and returns whether the call has a record. The status
+/// stays, because the request depends on it.
+pub(crate) fn note_new_try(records: &mut Records, key: &str) -> bool {
+    let status = records.get(key).map(|record| record.status);
+    if matches!(status, Some(RecordStatus::Withdrawn | RecordStatus::Failed)) {
+        records.change(key).state.requested = true;
+    }
+    status.is_some()
+}
+
 /// Builds the request that creates a call's child. The request has an idempotency key, so it is
-/// safe to repeat. A call that was cancelled (`Withdrawn`) gets a new key, and therefore a new
-/// child.
+/// safe to repeat. A call whose child was cancelled (`Withdrawn`) gets a new key, and therefore a
+/// new child.
 pub(crate) fn build_creation_request(
     mut task: Value,
     key: &str,
@@ -449,7 +463,7 @@ pub(crate) fn build_creation_request(
     let mut continued_record = None;
     if let Some(record) = record {
         let is_withdrawn = record.status == RecordStatus::Withdrawn;
-        if is_withdrawn {
+        if is_withdrawn && record.child.is_some() {
             idempotency_key += &format!("-{}", record.tries);
         }
         // The call may have had a child before. That is the case if this task is a retry and

@@ -260,6 +260,13 @@ fn deliver(
 pub async fn create_children(attempt: &Attempt) -> ! {
     loop {
         let batch = attempt.until(take_batch).await;
+        // No child may exist before the record of its call does.
+        let flushed = attempt.ended.run_until_cancelled(attempt.flush()).await;
+        if flushed.is_none() {
+            attempt.change(|state| state.children.is_sending = false);
+            continue;
+        }
+
         let requests: Vec<_> = batch
             .creations
             .iter()

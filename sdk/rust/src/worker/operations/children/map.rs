@@ -13,7 +13,8 @@ use std::sync::Arc;
 use serde_json::{Value, json};
 
 use super::call::{
-    ChildEnd, build_creation_request, check_input, child_request, has_outcome, recorded_outcome,
+    ChildEnd, build_creation_request, check_input, child_request, has_outcome, note_new_try,
+    recorded_outcome,
 };
 use super::options::{ChildIdentity, check_child_options};
 use crate::client::tasks::submission::Submission;
@@ -30,7 +31,6 @@ use crate::worker::operations::rejections::{caught_rejection, record_rejection};
 use crate::worker::replay::digests::digest;
 use crate::worker::replay::records::{RecordKind, RecordStatus, RejectedRequest};
 use crate::worker::replay::scope::{OperationIdentity, Wait};
-use crate::worker::replay::stops::is_mismatch;
 
 /// The server's default limit on the open children of one task.
 const LIMIT: usize = 1_000;
@@ -156,16 +156,11 @@ impl Map {
         // Two maps to the same agent may differ only in their capability or agreement. A second
         // digest, `variant`, lets a replay tell them apart.
         let has_variant = id.is_none() && (is_id(&target.name) || is_did(&target.name));
-        let mut variant = None;
-        let mut capability = None;
-        if has_variant {
-            variant = Some(digest(json!([field("capability"), field("agreement_id")])));
-            capability = field("capability").as_str().map(normalized_capability);
-        }
+        let variant =
+            has_variant.then(|| digest(json!([field("capability"), field("agreement_id")])));
 
         let mut mapping = RunningMap {
             variant,
-            capability,
             listener: Listener::new(attempt, &key),
             attempt: attempt.clone(),
             label: id.as_ref().unwrap_or(&target.name).clone(),
@@ -258,12 +253,7 @@ struct RunningMap {
     /// Two maps that differ only in these fields have the same key. The hash is saved in the
     /// records, so that a replay can tell such maps apart.
     variant: Option<String>,
-    capability: Option<String>,
     progress: MapProgress,
-}
-
-fn normalized_capability(capability: &str) -> String {
-    capability.trim().to_lowercase()
 }
 
 impl RunningMap {
@@ -468,9 +458,6 @@ impl RunningMap {
                 pull.commit(|state| self.record_created(state, pull, &mut refusal))
                     .await?;
                 if let Some(error) = refusal.error {
-                    if is_mismatch(&error) {
-                        return Err(self.attempt.fail_with(error));
-                    }
                     self.progress.unfinished -= refusal.indexes.len();
                     return Err(self.reject(pull, error, refusal.indexes));
                 }
@@ -509,6 +496,14 @@ impl RunningMap {
             let listener = self.listener.key.clone();
             self.attempt.change(|state| {
                 let request = build_creation_request(task, &key, state.replay.records.get(&key));
+                if !note_new_try(&mut state.replay.records, &key) {
+                    let record = state.replay.put(&self.parent, &key);
+                    record.kind = RecordKind::Call;
+                    record.name = format!("{}[{index}]", self.label);
+                    record.digest = Some(self.digests[index].clone());
+                    record.status = RecordStatus::Running;
+                    record.state.variant.clone_from(&self.variant);
+                }
                 state.children.queue.push_back(PendingChild {
                     request,
                     listener,
@@ -532,41 +527,22 @@ impl RunningMap {
             .map(|inbox| std::mem::take(&mut inbox.created))
             .unwrap_or_default()
         {
+            let key = self.key_of(index);
+            let now = state.replay.now();
+            let record = state.replay.put(&self.parent, &key);
+            record.state.requested = false;
             let Ok(child) = child.map_err(|error| refusal.error.get_or_insert(error)) else {
+                if record.status == RecordStatus::Running {
+                    record.status = RecordStatus::Withdrawn;
+                }
                 refusal.indexes.push(index);
                 continue;
             };
 
-            // An earlier attempt may have used the same idempotency key for a different map, and
-            // crashed before storing the record. The server then returns that other map's child.
-            // Compare the capabilities to detect this.
-            if self
-                .capability
-                .as_ref()
-                .is_some_and(|own| *own != normalized_capability(&child.capability))
-            {
-                refusal.error = Some(self.swapped());
-                refusal.indexes.push(index);
-                continue;
-            }
-
-            let key = self.key_of(index);
             let id = &child.id;
-            let now = state.replay.now();
-            let tries = state
-                .replay
-                .records
-                .get(&key)
-                .map_or(1, |record| record.tries + 1);
-
-            let record = state.replay.put(&self.parent, &key);
-            record.state.variant.clone_from(&self.variant);
-            record.kind = RecordKind::Call;
-            record.name = format!("{}[{index}]", self.label);
-            record.digest = Some(self.digests[index].clone());
+            record.tries += u32::from(record.status != RecordStatus::Running);
             record.status = RecordStatus::Waiting;
             record.child = Some(id.to_owned());
-            record.tries = tries;
             record.started_ms = now;
             state
                 .replay
