@@ -87,6 +87,20 @@ test("G22: a retry runs an undone child again after its undo, and keeps the step
   assert.match(retrying(again("new", 500)), /^G22 a retry ran a child again before/);
 });
 
+test("G22: a retry keeps a child that a client has retried, until that retry's own end undoes the child", () => {
+  const adopted = child("D", "completed", { retry_of: "C" });
+  const tasks = [A, child("C", "cancelled"), adopted, task("B", "cancelled", { retry_of: "A" })];
+  const undo = cleanup("X", "step2", { of: "B", outcome: { undoing: { key: "k" } } });
+  const keptBy = (id) =>
+    verdict(SAGA, [
+      [{ type: "retry", task: "C", created: "D" }, ...ran("D", "step2", "b", { key: "k" }), retry()],
+      replayed(id, "call1", "D"),
+      withCleanups([...tasks, task("E", "pending", { retry_of: "B" })], undo),
+    ]);
+  assert.doesNotMatch(keptBy("B"), /kept an undone child/);
+  assert.match(keptBy("E"), /G22 a retry kept an undone child/);
+});
+
 test("G18: a turn waits up to a minute for the previous turn's cleanups", () => {
   const turns = [
     { ...COMPLETED, conversation_id: "chat", completed_at: time(0) },

@@ -30,7 +30,7 @@ function isInRetryAbove(history, effect, undone) {
 
 export function* undoneChildren(history) {
   const isOfChild = ({ of, op }) => history.operation(op).undo && history.tasks.get(of)?.status === "completed";
-  for (const { of, op, completed_at } of history.cleanups.filter(isOfChild)) {
+  for (const { of, after, op, completed_at } of history.cleanups.filter(isOfChild)) {
     const effects = history.all("effect").filter((effect) => effect.op === op);
     for (const effect of effects.filter((one) => isInRetryAbove(history, one, of))) {
       if (effects.some(({ task, key }) => task === of && key === effect.key))
@@ -42,7 +42,10 @@ export function* undoneChildren(history) {
     // A child's result is its id.
     const ancestry = history.ancestry(of);
     const place = ancestry.findIndex((id) => isUnsuccessful(history.tasks.get(id)));
-    const isRetry = ({ task }) => history.lineage(task).indexOf(ancestry[place]) > 0;
+    // A child that a client has retried after its parent's end passes to the parent's retry, and is undone with that.
+    const wasAdopted = history.wasRequested(ancestry[place - 1]) && history.lineage(after).includes(ancestry[place]);
+    const undoneWith = wasAdopted ? after : ancestry[place];
+    const isRetry = ({ task }) => history.lineage(task).indexOf(undoneWith) > 0;
     const hasOldResult = ({ op: id, value }) =>
       ["call", "map"].includes(history.kindOf(id)) && [value].flat().includes(ancestry[place - 1]);
     const kept = history.all("returned").find((line) => isRetry(line) && hasOldResult(line));
