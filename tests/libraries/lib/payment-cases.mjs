@@ -158,6 +158,17 @@ export const PAYMENT_CASES = {
     await assert.rejects(resultOf(task), /the map\(\) calls to .* different order/);
   },
 
+  async "a map that got no child can be corrected and retried"(market) {
+    const seller = await market.serving(DRAW);
+    const plan = (capability) => ({ ...PLAN, script: [["map", seller.id, { script: [["value", 1]] }, capability]] });
+    const buyer = await market.serving(plan("darw"));
+    const task = await buyer.submit();
+    await assert.rejects(resultOf(task), /no handler for this capability/);
+    await buyer.process.kill();
+    await buyer.worker(plan("draw"));
+    assert.equal(await resultOf(await task.retry()), 1);
+  },
+
   async "a priced handler rejects a lower price, but an order from before its price keeps its terms"(market) {
     const [buyer, seller] = [await market.member({ funds: "5" }), await market.member({ capabilities: ["draw"] })];
     const submit = (price) => buyer.client.submit(seller.id, doing(["note", "ran"]), { price });

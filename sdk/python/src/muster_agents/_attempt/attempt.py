@@ -647,14 +647,13 @@ class Attempt:
         self.changed.notify()
         await self.changed.until(lambda: self.is_lost or self._is_rejected or not replay.outbox.backlog)
 
-    async def store_records(self) -> bool:
-        """Waits until the server has all records. Returns False if the attempt ends first."""
+    async def store_records(self) -> None:
+        """Waits until the server has all records, or the attempt has ended."""
         outbox = self.replay.outbox
         number = self.replay.save() if self.replay.records.has_pending else outbox.added_commits
         self.send_outbox()
         self.changed.notify()
         await self.changed.until(lambda: self.has_ended or outbox.stored_commits >= number)
-        return not self.has_ended
 
     async def wait_until_stored(self, scope: Scope, number: int) -> None:
         self._committing.append((number, scope))

@@ -15,6 +15,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
+from .._replay.call_records import note_no_child, note_request
 from .._rest.api import path_of
 from .._rest.targets import agent_id
 from .._shared.documents import Child, ChildRequest, CreatedChild, Refusal, TaskRequest
@@ -116,6 +117,9 @@ async def request_children(attempt: "Attempt", requests: list[ChildRequest]) -> 
 @dataclass
 class PendingChild:
     request: ChildRequest
+    record_key: str
+    # Writes the call's record with the status "running".
+    write_running: Callable[[], object]
     on_result: Callable[[Child | Exception], None]
     # Whether the child is still needed.
     is_needed: Callable[[], bool]
@@ -251,9 +255,7 @@ class ChildCreator:
         await asyncio.sleep(0)
         await self._attempt.keeping.until_thawed()
         while not self._attempt.has_ended and (batch := self._take_batch()):
-            # No child may exist before the record of its call does.
-            if not await self._attempt.store_records():
-                break
+            batch = await self._store_records(batch)
             try:
                 await self._send(batch)
             except Exception as error:
@@ -272,6 +274,20 @@ class ChildCreator:
                 size += len(encode(pending.request))
         return batch
 
+    async def _store_records(self, batch: list[PendingChild]) -> list[PendingChild]:
+        """Returns the children that are still needed once the server has their calls' records."""
+        attempt = self._attempt
+        for pending in batch:
+            note_request(attempt.replay.records, pending.record_key, pending.write_running)
+        await attempt.store_records()
+        if attempt.has_ended:
+            return []
+
+        for pending in batch:
+            if not pending.is_needed():
+                note_no_child(attempt.replay.records, pending.record_key)
+        return [pending for pending in batch if pending.is_needed()]
+
     async def _send(self, batch: list[PendingChild]) -> None:
         attempt = self._attempt
         ends_before = self._ended_count
@@ -289,6 +305,7 @@ class ChildCreator:
                 if pending.is_needed() and (ms := budget_wait_ms(attempt, refusal)):
                     self._wait_for_budget(pending, ms)
                 else:
+                    note_no_child(attempt.replay.records, pending.record_key)
                     pending.on_result(refusal_error(refusal, pending.request["task"]))
             elif child["status"] == "cancelled" and child["error"].get("message") == _ABANDONED_REASON:
                 # The idempotency key belongs to a cancelled child. Append "+" to get a new key, and try
@@ -301,8 +318,8 @@ class ChildCreator:
                 if has_ended(child):
                     attempt.outcomes.child_ended(child)
             else:
-                # The call was abandoned before it had a record, so the server does not know that it should
-                # cancel the child. Cancel the child directly.
+                # No record names the child, so the server does not know that it should cancel the child.
+                note_no_child(attempt.replay.records, pending.record_key)
                 with suppress(MusterError):
                     await attempt.api.request(
                         "POST", f"{path_of('tasks', child['id'])}/cancel", {"reason": _ABANDONED_REASON}

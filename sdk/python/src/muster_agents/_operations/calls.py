@@ -1,9 +1,9 @@
 """Implements `task.call`, which runs one child task, and `task.map`, which runs one child for each of many
 inputs.
 
-Each call is stored on the server as a *record*. The record is stored before the child is requested, so that a
-replay notices a changed input even after a crash. It then gets the child's id, and later the child's result.
-The call also writes a `task` part to the parent's output stream, which shows the child's status to readers.
+Each call is stored on the server as a *record*, which gets the child's id and later the child's result.
+A replay uses the record instead of creating the child again. The call also writes a `task` part to the
+parent's output stream, which shows the child's status to readers.
 
 The `await_turn_*` calls matter only inside `task.race`. They make a branch of the race wait until it is
 certain that no other branch can finish before it.
@@ -21,6 +21,7 @@ from .._attempt.children import PendingChild, has_ended
 from .._attempt.going_on import check_new_operation
 from .._messages.history import text_of
 from .._old_records.checkpoint import is_from_checkpoint
+from .._replay.call_records import is_blank
 from .._replay.records import Record, RecordChanges, RecordState, state_of
 from .._replay.results import decode_result, encode_result
 from .._replay.scope import Operation, Scope, Wait
@@ -81,7 +82,7 @@ def _has_outcome(record: Record) -> bool:
 
 
 def _check_input(record: Record, input_digest: str, name: object) -> None:
-    if record.get("digest", input_digest) != input_digest:
+    if not is_blank(record) and record.get("digest", input_digest) != input_digest:
         raise ReplayDiverged(
             f"the call {name!r} has a different target or input than in an earlier attempt. Compute the target "
             "and the input in a step, so that they stay the same in a replay"
@@ -111,12 +112,6 @@ def _child_request(task: TaskRequest, key: str, record: Record) -> ChildRequest:
     return {"task": {**task, "key": digest(key) + suffix}, "record": number}
 
 
-def _note_new_try(attempt: Attempt, record: Record) -> None:
-    """Marks a call that requests a child again. The status stays, because the request depends on it."""
-    if record["status"] in ("withdrawn", "failed"):
-        attempt.replay.records.put(record["key"], {"state": {**state_of(record), "requested": True}})
-
-
 async def _outcome_fields(attempt: Attempt, child: Child, text: str | None = None) -> RecordChanges:
     """Returns the record fields for a child that has ended, and fetches its output if the event omitted it."""
     if child["status"] != "completed":
@@ -139,7 +134,10 @@ async def _create_child(attempt: Attempt, scope: Scope, request: ChildRequest) -
         created.append(outcome)
         attempt.wake(scope)
 
-    attempt.children.create(PendingChild(request, done, lambda: not scope.is_aborted))
+    def write_running() -> None:
+        attempt.replay.record(scope, {"status": "running"})
+
+    attempt.children.create(PendingChild(request, scope.key, write_running, done, lambda: scope.is_open))
     await attempt.wait(scope, Wait(), lambda: created)
     if isinstance(created[0], Exception):
         record_rejection(
@@ -161,10 +159,6 @@ async def _run_child(
             child_task = await attempt.api.request("GET", path_of("tasks", child_id))
             await attempt.resume_waiting(scope, record, _task_part(child_task | {"status": "pending"}, True))
     else:
-        if record:
-            _note_new_try(attempt, record)
-        else:
-            attempt.replay.record(scope, {"status": "running"})
         child = await _create_child(attempt, scope, _child_request(task, scope.key, record))
         child_id = child["id"]
         await attempt.begin(scope, {"child": child_id}, _task_part(child, is_streamed))
@@ -342,7 +336,7 @@ class _MapRun:
     def _restore(self, index: int) -> None:
         record = self._attempt.replay.reach(self._parent, self._key_of(index))
         _check_input(record, self._digests[index], self._label)
-        if state_of(record).get("variant") not in (None, self._state.get("variant")):
+        if not is_blank(record) and state_of(record).get("variant") not in (None, self._state.get("variant")):
             error = ReplayDiverged(
                 f"the map() calls to {self._label} started in a different order than in an earlier "
                 "attempt. Give each call an id, so that a replay can find the call's recorded result"
@@ -411,17 +405,17 @@ class _MapRun:
             index = self._unstarted_indexes.popleft()
             self._running_count += 1
             task = self._build_task(self._inputs[index])
-            request = _child_request(task, self._key_of(index), self.record(index))
-            self._record_request(index)
-            done = functools.partial(self._on_created, index)
-            self._attempt.children.create(
-                PendingChild(request, done, lambda: not (self.is_closed or self._parent.is_aborted))
+            key = self._key_of(index)
+            pending = PendingChild(
+                request=_child_request(task, key, self.record(index)),
+                record_key=key,
+                write_running=functools.partial(self._write_running, index),
+                on_result=functools.partial(self._on_created, index),
+                is_needed=lambda: not (self.is_closed or self._parent.is_aborted),
             )
+            self._attempt.children.create(pending)
 
-    def _record_request(self, index: int) -> None:
-        if record := self.record(index):
-            _note_new_try(self._attempt, record)
-            return
+    def _write_running(self, index: int) -> None:
         changes: RecordChanges = {
             "kind": "call",
             "name": f"{self._label}[{index}]",
@@ -452,15 +446,11 @@ class _MapRun:
         if children := [(index, child) for index, child in created if isinstance(child, dict)]:
             await self._attempt.commit(scope, lambda: [write(*pair) for pair in children])
 
-        errors = {index: outcome for index, outcome in created if isinstance(outcome, Exception)}
-        for index in errors:
-            if self.record(index)["status"] != "pending":
-                replay.records.put(self._key_of(index), {"status": "withdrawn", "state": self._state or None})
-        if errors:
-            error = next(iter(errors.values()))
-            scope.operation = dataclasses.replace(scope.operation, kind="call", label=self._label)
-            record_rejection(self._attempt, scope, error, {})
-            raise error
+        for _, outcome in created:
+            if isinstance(outcome, Exception):
+                scope.operation = dataclasses.replace(scope.operation, kind="call", label=self._label)
+                record_rejection(self._attempt, scope, outcome, {})
+                raise outcome
 
     async def _await_race_turn(self, scope: Scope) -> None:
         outcomes = self._attempt.outcomes

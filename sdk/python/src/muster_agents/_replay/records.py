@@ -68,7 +68,7 @@ class RecordState(TypedDict, total=False):
     next: str  # What the enclosing scope did first after it had caught this step's error.
     path_varies: bool  # A try that had caught this step's error failed for a reason that has no record.
     rejected: RejectedRequest  # The server created no child for this call.
-    requested: bool  # A new try of this withdrawn or rejected call may have created a child.
+    requested: bool  # A new try of this call may have created a child.
     captured: dict[str, str]  # A digest of each variable that the step's function captured.
     final: int  # The number of parts at the start of a failed step's `output` that are permanent.
     has_invalid_text: bool  # The failed operation has left permanent text in the stream.

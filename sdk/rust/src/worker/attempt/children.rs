@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::json::or_default;
+use crate::worker::replay::call_records::CallRecord;
 use crate::worker::replay::digests::digest;
 
 /// The fields of a child task that its parent needs.
@@ -67,6 +68,7 @@ pub struct ChildRequest {
 /// A child that is still to be created.
 pub struct PendingChild {
     pub request: ChildRequest,
+    pub record: CallRecord,
     /// The key of the `task.call` or `task.map` that waits for the child. If the handler drops that
     /// call or map, the key is removed from `Outcomes::inboxes`, and the child is no longer needed.
     pub listener: String,

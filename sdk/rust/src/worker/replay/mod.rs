@@ -4,6 +4,7 @@
 //! Each operation, such as a step or a question, then gets its result from the record that an
 //! earlier attempt stored. Start with `engine`. `docs/protocol/replay-contract.md` specifies the records.
 
+pub mod call_records;
 pub mod digests;
 pub mod engine;
 pub mod failures;

@@ -158,7 +158,7 @@ pub struct Outbox {
     bytes: usize,
     is_sending: bool,
     sent_commits: u64,
-    added_commits: u64,
+    pub added_commits: u64,
     /// The number of the last commit that the server has acknowledged.
     pub stored_commits: u64,
     pub sent_chunks: u64,

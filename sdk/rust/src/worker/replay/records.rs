@@ -112,7 +112,7 @@ pub struct RecordState {
     /// Set if the operation was rejected, such as a call for which the server created no child.
     #[serde(skip_serializing_if = "is_default")]
     pub rejected: Option<RejectedRequest>,
-    /// Set if a new try of this withdrawn or rejected call may have created a child.
+    /// Set if a new try of this call may have created a child.
     #[serde(skip_serializing_if = "is_default")]
     pub requested: bool,
     /// For a failed step, how many of the parts at the start of `output` are already permanently in

@@ -657,13 +657,12 @@ export class Attempt {
     await this.changed.until(() => this.#isLost || this.#wasRequestRejected || replay.outbox.isFlushed);
   }
 
-  /** Waits until the server has all records. Returns false if the attempt ends first. */
-  async storeRecords(): Promise<boolean> {
+  /** Waits until the server has all records, or the attempt has ended. */
+  async storeRecords(): Promise<void> {
     const { replay } = this;
     const commitNumber = replay.records.hasPending ? replay.save() : replay.outbox.lastCommitNumber;
     this.sendOutbox();
     await this.changed.until(() => this.hasEnded || replay.outbox.storedCommits >= commitNumber);
-    return !this.hasEnded;
   }
 
   sendOutbox(): void {

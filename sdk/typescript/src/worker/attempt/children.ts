@@ -11,6 +11,7 @@ import { Conflict, InvalidRequest, type MusterError, NotFound, Unauthorized } fr
 import { agentId, isDid } from "../../client/tasks/targets.js";
 import type { Fields } from "../../client/values.js";
 import type { Attempt } from "./attempt.js";
+import { noteNoChild, noteRequest } from "../replay/call-records.js";
 import { checkedDepth, checkedJson } from "../replay/encoding.js";
 import { throwFatalIfPermanent, NoDeal } from "../errors.js";
 import type { Child } from "./outcomes.js";
@@ -45,6 +46,9 @@ const BUDGET_POLL_MS = 5_000;
 // cancelled. In that case, `request.record` is the number of the record that describes the earlier child.
 export interface ChildCreation {
   request: { task: Fields; record: number | undefined };
+  recordKey: string;
+  /** Writes the call's record with the status `running`. */
+  writeRunning: () => void;
   /** Whether the child is still needed. */
   isNeeded(): boolean;
   done(outcome: Child | Error): void;
@@ -256,9 +260,9 @@ export class Children {
 
   async #sendAll(): Promise<void> {
     for (let batch = this.#takeBatch(); batch.length > 0 && !this.#attempt.hasEnded; batch = this.#takeBatch()) {
-      // No child may exist before the record of its call does.
-      if (!(await this.#attempt.storeRecords())) break;
-      await this.#send(batch).catch((error: Error) => batch.forEach((creation) => creation.done(error)));
+      const needed = await this.#storeRecords(batch);
+      if (needed.length === 0) continue;
+      await this.#send(needed).catch((error: Error) => needed.forEach((creation) => creation.done(error)));
     }
     this.#isCreating = false;
     this.#attempt.changed.notify();
@@ -276,8 +280,19 @@ export class Children {
     return batch;
   }
 
+  /** Returns the children that are still needed once the server has their calls' records. */
+  async #storeRecords(batch: ChildCreation[]): Promise<ChildCreation[]> {
+    const { records } = this.#attempt.replay;
+    for (const { recordKey, writeRunning } of batch) noteRequest(records, recordKey, writeRunning);
+    await this.#attempt.storeRecords();
+    if (this.#attempt.hasEnded) return [];
+
+    for (const creation of batch) if (!creation.isNeeded()) noteNoChild(records, creation.recordKey);
+    return batch.filter((creation) => creation.isNeeded());
+  }
+
   async #send(batch: ChildCreation[]): Promise<void> {
-    const { api, task, outcomes } = this.#attempt;
+    const { api, task, outcomes, replay } = this.#attempt;
     const endedCountBefore = this.#endedCount;
     this.#capacity -= batch.length;
     const children = batch.map(({ request }) => request);
@@ -292,8 +307,12 @@ export class Children {
       } else if (!child) {
         this.#capacity += 1;
         const ms = creation.isNeeded() ? budgetWaitMs(this.#attempt, refusal) : 0;
-        if (ms > 0) this.#waitForBudget(creation, ms);
-        else creation.done(refusalError(refusal, creation.request.task));
+        if (ms > 0) {
+          this.#waitForBudget(creation, ms);
+        } else {
+          noteNoChild(replay.records, creation.recordKey);
+          creation.done(refusalError(refusal, creation.request.task));
+        }
       } else if (child.status === "cancelled" && (child.error as Fields | null)?.message === ABANDONED_REASON) {
         this.#capacity += 1;
         // The idempotency key belongs to an abandoned child. Extend the key, so that the server creates a new child.
@@ -305,6 +324,7 @@ export class Children {
       } else {
         // The call was aborted while its child was being created. No record links the child to the call, so the server
         // will not cancel the child automatically.
+        noteNoChild(replay.records, creation.recordKey);
         await api.request("POST", `${pathOf("tasks", child.id)}/cancel`, { reason: ABANDONED_REASON }).catch(() => {});
       }
     }

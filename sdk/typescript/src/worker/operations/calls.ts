@@ -1,7 +1,6 @@
 // Implements `task.call`, which runs one child task, and `task.map`, which runs one child task for each input. The
 // server stores a record for each child. When the handler runs again from the start (a replay), each call uses its
-// record to find the existing child. The record is stored before the child is requested, so that a replay notices a
-// changed input even after a crash.
+// record to find the existing child.
 //
 // With the `stream` option, a call also copies the child's live output to the parent's stream.
 //
@@ -24,6 +23,7 @@ import { recordRejection } from "../attempt/rejections.js";
 import { checkChildOptions } from "./child-options.js";
 import { recordsNamed } from "./steps.js";
 import { type ChildCreation, hasEnded } from "../attempt/children.js";
+import { isBinding } from "../replay/call-records.js";
 import { digest } from "../replay/digests.js";
 import { checkedJson, decodeResult, encodeResult } from "../replay/encoding.js";
 import { ChildFailed, Fatal, ReplayDiverged } from "../errors.js";
@@ -96,7 +96,7 @@ export function variantOf(recordedAs: string, { capability, agreement_id }: Task
 }
 
 function changedCallError(record: StepRecord | undefined, inputDigest: string, name: string): Error | undefined {
-  if (!record?.digest || record.digest === inputDigest) return undefined;
+  if (!isBinding(record) || !record.digest || record.digest === inputDigest) return undefined;
   return new ReplayDiverged(
     `the call '${name}' differs from the call that an earlier attempt made with the same id. A replay must ` +
       "use the same target and input. Compute any changing value, such as a timestamp, in a step",
@@ -124,11 +124,6 @@ function creationRequest(task: Fields, key: string, record: StepRecord | undefin
   };
 }
 
-/** Marks a call that requests a child again. The status stays, because the request depends on it. */
-function noteNewTry({ replay }: Attempt, { key, status, state }: StepRecord): void {
-  if (status === "withdrawn" || status === "failed") replay.records.put(key, { state: { ...state, requested: true } });
-}
-
 // Returns the record fields that describe the outcome of a child that has ended.
 async function outcomeFields({ api }: Attempt, child: Child, knownText?: string): Promise<RecordChanges> {
   if (child.status !== "completed") return { status: "caught", error: child.error };
@@ -143,7 +138,8 @@ async function createChild(attempt: Attempt, scope: Scope, request: ChildCreatio
     created = outcome;
     attempt.wake(scope);
   };
-  attempt.children.create({ request, done, isNeeded: () => !scope.isAborted });
+  const writeRunning = (): void => void attempt.replay.record(scope, { status: "running" });
+  attempt.children.create({ request, recordKey: scope.key, writeRunning, done, isNeeded: () => !scope.isAborted });
   await attempt.wait(scope, {}, () => created);
   if (!(created instanceof Error)) return created as Child;
 
@@ -190,8 +186,6 @@ async function runCall(attempt: Attempt, scope: Scope, task: Fields, record: Ste
 
   let id = record?.status === "waiting" ? record.child : undefined;
   if (!id) {
-    if (record) noteNewTry(attempt, record);
-    else replay.record(scope, { status: "running" });
     const child = await createChild(attempt, scope, creationRequest(task, scope.key, record));
     id = child.id;
     await attempt.commitWaiting(scope, { child: id }, taskPart(child, isStreamed));
@@ -361,7 +355,7 @@ class MapRun {
     this.#hasRecordedChild ||= record !== undefined;
     const error = changedCallError(record, this.#digests[index] ?? "", asText(this.id));
     if (error) this.#attempt.stop(error);
-    if (record?.state?.variant && record.state.variant !== this.#state.variant) this.#diverge();
+    if (isBinding(record) && record.state?.variant && record.state.variant !== this.#state.variant) this.#diverge();
     const pull = record?.state?.pull ?? 0;
     if (hasCallEnded(record)) {
       const indexes = this.#recordedPulls.get(pull) ?? [];
@@ -449,17 +443,13 @@ class MapRun {
       const isNeeded = (): boolean => !this.isClosed && !this.#parent.isAborted;
 
       const request = creationRequest(task, key, this.#attempt.replay.records.get(key));
-      this.#recordRequest(index);
-      this.#attempt.children.create({ request, done, isNeeded });
+      const writeRunning = (): void => this.#writeRunning(index);
+      this.#attempt.children.create({ request, recordKey: key, writeRunning, done, isNeeded });
     }
   }
 
-  #recordRequest(index: number): void {
-    const { replay } = this.#attempt;
-    const record = replay.records.get(this.#keyOf(index));
-    if (record) return noteNewTry(this.#attempt, record);
-
-    replay.put(this.#parent, this.#keyOf(index), {
+  #writeRunning(index: number): void {
+    this.#attempt.replay.put(this.#parent, this.#keyOf(index), {
       kind: "call",
       name: `${asText(this.id || this.target)}[${index}]`,
       digest: this.#digests[index],
@@ -485,11 +475,6 @@ class MapRun {
     };
 
     if (children.length > 0) await this.#attempt.commit(scope, () => children.map(write));
-
-    for (const { index, outcome } of created) {
-      if (outcome instanceof Error && this.record(index).status !== "pending")
-        replay.records.put(this.#keyOf(index), { status: "withdrawn", state: this.#state });
-    }
 
     for (const { outcome } of created) {
       if (!(outcome instanceof Error)) continue;

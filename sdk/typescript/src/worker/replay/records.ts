@@ -76,7 +76,7 @@ export interface RecordState {
    * record number of the request that the server refused.
    */
   rejected?: { key?: string; record?: number | undefined };
-  /** Set if a new try of this withdrawn or rejected call may have created a child. */
+  /** Set if a new try of this call may have created a child. */
   requested?: boolean;
   /** How many leading items of a failed step's `output` are already final in the stream. */
   final?: number;

@@ -1,6 +1,5 @@
 //! Runs one child task and waits for its result. A replay finds the same child through the call's
-//! step record. The record is stored before the child is requested, so that a replay notices a
-//! changed input even after a crash.
+//! step record.
 //!
 //! If the child had already ended in an earlier attempt, the call returns the saved result without
 //! waiting.
@@ -24,10 +23,11 @@ use crate::worker::attempt::children::{ChildRequest, ChildTask, PendingChild};
 use crate::worker::attempt::handle::Attempt;
 use crate::worker::operations::operation::{Listener, Operation};
 use crate::worker::operations::rejections::{caught_rejection, record_rejection};
+use crate::worker::replay::call_records::{CallRecord, is_binding};
 use crate::worker::replay::digests::digest;
 use crate::worker::replay::old_records::{converted_child_text, must_fetch_child};
 use crate::worker::replay::records::{
-    Record, RecordKind, RecordStatus, Records, RejectedRequest, checked_depth,
+    Record, RecordKind, RecordStatus, RejectedRequest, checked_depth,
 };
 use crate::worker::replay::scope::{OperationIdentity, Wait};
 
@@ -219,11 +219,12 @@ async fn create_child(
     let creating = async {
         resolve_provider(&attempt.api, &mut request.task).await?;
         attempt.change(|state| {
-            if !note_new_try(&mut state.replay.records, key) {
-                state.replay.record(key, RecordStatus::Running);
-            }
             state.children.queue.push_back(PendingChild {
                 request,
+                record: CallRecord {
+                    key: key.clone(),
+                    map_input: None,
+                },
                 listener: key.clone(),
                 index: 0,
             });
@@ -421,10 +422,11 @@ pub(crate) fn has_outcome(record: &Record) -> bool {
 }
 
 pub(crate) fn check_input(record: &Record, input_digest: &str, name: &str) -> Result {
-    if record
-        .digest
-        .as_ref()
-        .is_some_and(|digest| digest != input_digest)
+    if is_binding(record)
+        && record
+            .digest
+            .as_ref()
+            .is_some_and(|digest| digest != input_digest)
     {
         return Err(Error::diverged(
             Some(&record.name),
@@ -439,16 +441,6 @@ pub(crate) fn check_input(record: &Record, input_digest: &str, name: &str) -> Re
 
 pub(crate) fn child_request(submission: Submission) -> Result<Value> {
     checked_depth("a child's input and options", submission.into_request()?)
-}
-
-/// Marks a call that requests a child again, and returns whether the call has a record. The status
-/// stays, because the request depends on it.
-pub(crate) fn note_new_try(records: &mut Records, key: &str) -> bool {
-    let status = records.get(key).map(|record| record.status);
-    if matches!(status, Some(RecordStatus::Withdrawn | RecordStatus::Failed)) {
-        records.change(key).state.requested = true;
-    }
-    status.is_some()
 }
 
 /// Builds the request that creates a call's child. The request has an idempotency key, so it is

@@ -100,29 +100,56 @@ struct Batch {
     ended_before: usize,
 }
 
+fn is_needed(state: &AttemptState, creation: &PendingChild) -> bool {
+    state.outcomes.inboxes.contains_key(&creation.listener)
+        && creation.record.is_open(&state.replay)
+}
+
 fn take_batch(state: &mut AttemptState) -> Option<Batch> {
-    let AttemptState {
-        children, outcomes, ..
-    } = state;
-    let count_max = children.capacity.unwrap_or(BATCH_MAX).min(BATCH_MAX);
+    let count_max = state.children.capacity.unwrap_or(BATCH_MAX).min(BATCH_MAX);
     let mut creations = Vec::new();
     let mut bytes = 0;
     while creations.len() < count_max
         && bytes < BATCH_BYTES
-        && let Some(creation) = children.queue.pop_front()
+        && let Some(creation) = state.children.queue.pop_front()
     {
-        if outcomes.inboxes.contains_key(&creation.listener) {
+        if is_needed(state, &creation) {
+            creation.record.note_request(&mut state.replay);
             bytes += serde_json::to_vec(&creation.request).map_or(0, |json| json.len());
             creations.push(creation);
         }
     }
 
+    let children = &mut state.children;
     children.capacity = children.capacity.map(|capacity| capacity - creations.len());
     children.is_sending = !creations.is_empty();
     children.is_sending.then_some(Batch {
         creations,
         ended_before: children.ended_count,
     })
+}
+
+/// Returns the part of the batch that is still needed once the server has its calls' records.
+async fn store_records(attempt: &Attempt, mut batch: Batch) -> Batch {
+    let number = attempt.change(|state| {
+        state.replay.save_all();
+        state.replay.outbox.added_commits
+    });
+    let stored =
+        attempt.until(|state| (state.replay.outbox.stored_commits >= number).then_some(()));
+    let is_stored = attempt.ended.run_until_cancelled(stored).await.is_some();
+
+    attempt.change(|state| {
+        batch.creations.retain(|creation| {
+            let is_kept = is_needed(state, creation);
+            if is_stored && !is_kept {
+                creation.record.note_no_child(&mut state.replay);
+                state.children.release_capacity();
+            }
+            is_stored && is_kept
+        });
+    });
+    batch
 }
 
 pub async fn fetch_child(attempt: &Attempt, id: &str) -> Result<ChildTask> {
@@ -219,6 +246,7 @@ fn deliver(
                     state.children.over_budget.push((creation, ms));
                     continue;
                 }
+                creation.record.note_no_child(&mut state.replay);
             }
             Ok(child) if was_abandoned(child) => {
                 // The idempotency key belongs to a cancelled child. Append `+` to get a new key,
@@ -239,7 +267,10 @@ fn deliver(
                 index: creation.index,
                 child,
             }),
-            None => unwanted.extend(child),
+            None => {
+                creation.record.note_no_child(&mut state.replay);
+                unwanted.extend(child);
+            }
         }
         state.wake(&creation.listener);
     }
@@ -260,9 +291,8 @@ fn deliver(
 pub async fn create_children(attempt: &Attempt) -> ! {
     loop {
         let batch = attempt.until(take_batch).await;
-        // No child may exist before the record of its call does.
-        let flushed = attempt.ended.run_until_cancelled(attempt.flush()).await;
-        if flushed.is_none() {
+        let batch = store_records(attempt, batch).await;
+        if batch.creations.is_empty() {
             attempt.change(|state| state.children.is_sending = false);
             continue;
         }
@@ -286,9 +316,8 @@ pub async fn create_children(attempt: &Attempt) -> ! {
                 break;
             }
 
-            // The call was dropped before it had a record, so the server does not know that it
-            // should cancel the child. Cancel the child directly. The request fails harmlessly if
-            // the child has already ended.
+            // No record names the child, so the server does not know that it should cancel the
+            // child. The request fails harmlessly if the child has already ended.
             let path = task_path(&child.id, "/cancel");
             let _ = attempt
                 .api

@@ -13,8 +13,7 @@ use std::sync::Arc;
 use serde_json::{Value, json};
 
 use super::call::{
-    ChildEnd, build_creation_request, check_input, child_request, has_outcome, note_new_try,
-    recorded_outcome,
+    ChildEnd, build_creation_request, check_input, child_request, has_outcome, recorded_outcome,
 };
 use super::options::{ChildIdentity, check_child_options};
 use crate::client::tasks::submission::Submission;
@@ -28,6 +27,7 @@ use crate::worker::attempt::state::AttemptState;
 use crate::worker::operations::going_on::check_new_record;
 use crate::worker::operations::operation::{Listener, Operation};
 use crate::worker::operations::rejections::{caught_rejection, record_rejection};
+use crate::worker::replay::call_records::{CallRecord, MapInput, is_binding};
 use crate::worker::replay::digests::digest;
 use crate::worker::replay::records::{RecordKind, RecordStatus, RejectedRequest};
 use crate::worker::replay::scope::{OperationIdentity, Wait};
@@ -285,7 +285,10 @@ impl RunningMap {
 
         self.is_new = false;
         check_input(record, &self.digests[index], &self.label)?;
-        if record.state.variant.is_some() && record.state.variant != self.variant {
+        if is_binding(record)
+            && record.state.variant.is_some()
+            && record.state.variant != self.variant
+        {
             return Err(self.swapped());
         }
 
@@ -494,18 +497,17 @@ impl RunningMap {
             self.progress.unfinished += 1;
             let key = self.key_of(index);
             let listener = self.listener.key.clone();
+            let map_input = Some(MapInput {
+                parent: self.parent.clone(),
+                name: format!("{}[{index}]", self.label),
+                digest: self.digests[index].clone(),
+                variant: self.variant.clone(),
+            });
             self.attempt.change(|state| {
                 let request = build_creation_request(task, &key, state.replay.records.get(&key));
-                if !note_new_try(&mut state.replay.records, &key) {
-                    let record = state.replay.put(&self.parent, &key);
-                    record.kind = RecordKind::Call;
-                    record.name = format!("{}[{index}]", self.label);
-                    record.digest = Some(self.digests[index].clone());
-                    record.status = RecordStatus::Running;
-                    record.state.variant.clone_from(&self.variant);
-                }
                 state.children.queue.push_back(PendingChild {
                     request,
+                    record: CallRecord { key, map_input },
                     listener,
                     index,
                 });
@@ -527,19 +529,16 @@ impl RunningMap {
             .map(|inbox| std::mem::take(&mut inbox.created))
             .unwrap_or_default()
         {
-            let key = self.key_of(index);
-            let now = state.replay.now();
-            let record = state.replay.put(&self.parent, &key);
-            record.state.requested = false;
             let Ok(child) = child.map_err(|error| refusal.error.get_or_insert(error)) else {
-                if record.status == RecordStatus::Running {
-                    record.status = RecordStatus::Withdrawn;
-                }
                 refusal.indexes.push(index);
                 continue;
             };
 
+            let key = self.key_of(index);
             let id = &child.id;
+            let now = state.replay.now();
+            let record = state.replay.put(&self.parent, &key);
+            record.state.requested = false;
             record.tries += u32::from(record.status != RecordStatus::Running);
             record.status = RecordStatus::Waiting;
             record.child = Some(id.to_owned());
