@@ -1,7 +1,7 @@
 // How every library shows a child's output in its parent's stream. fleet-cases.mjs describes the instructions.
 
 import assert from "node:assert/strict";
-import { until } from "../../harness/server.mjs";
+import { sleep, until } from "../../harness/server.mjs";
 import { doing, parked, PLAN, resultOf, trying } from "./market.mjs";
 import { collect, textOf } from "./project.mjs";
 
@@ -127,6 +127,18 @@ export const CHILD_STREAM_CASES = {
     await screen.shows("<AB");
     await market.openGate("end");
     await screen.endsWith("<AB>");
+  },
+
+  async "a parent with a free slot is parked soon after its silent child"(market) {
+    const [parent, child] = await Promise.all([market.serving({ ...PLAN, slots: 2 }), market.serving(TELL)]);
+    const call = streamed(child.id, write("A"), ["gate", "thought"], ["receive", "never"]);
+    const screen = new Screen(await parent.submit(...bracketed(call)));
+    await screen.shows("<A");
+    // After this silence, the parent would stay for a minute if the child kept running.
+    await sleep(8_000);
+    await market.openGate("thought");
+    await parked(screen.task);
+    await screen.task.cancel();
   },
 
   async "one slot finishes a tree of streams, and parallel streams do not mix"(market) {

@@ -451,15 +451,12 @@ impl Supervisor<'_> {
             return;
         }
 
-        // Parking restarts the output that was copied from a child, so a task whose child is silent
-        // stays for as long as possible, unless its slot is needed.
-        let periods = if self.attempt.state.lock().children.has_silent_stream {
-            KEEP_SLOT_PERIODS_MAX
-        } else {
-            KEEP_SLOT_PERIODS_MAX.min(record_count / RECORDS_PER_PERIOD + 1)
-        };
-        for period in 0..periods {
-            if (self.needs_slot)() {
+        for period in 0..KEEP_SLOT_PERIODS_MAX {
+            // Parking restarts the output that was copied from a child, so a task stays while its
+            // child runs in silence. The child may be parked at any time.
+            let may_stay = period <= record_count / RECORDS_PER_PERIOD
+                || self.attempt.state.lock().children.has_silent_stream;
+            if !may_stay || (self.needs_slot)() {
                 return;
             }
             if period > 0 {
