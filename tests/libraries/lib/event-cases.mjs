@@ -77,6 +77,23 @@ export const EVENT_CASES = {
     assert.deepEqual(await parked.result(), [["quick", 2], 1]);
   },
 
+  async "a race's loser gives back an event that it took before a retry"(projects) {
+    const project = await projects.fresh();
+    const asleep = [receive("a"), ["note", "taken"], ["sleep", 3_600_000]];
+    const task = await project.submit([
+      ["race", ["asleep", asleep], ["quick", [receive("b")]]],
+      receive("a", 1, "lost"),
+    ]);
+    await task.notify("a", 1);
+    await project.worker({ slots: 1 });
+    await project.noted(task, "taken");
+    await project.parked(task);
+    await task.cancel();
+    const retry = await task.retry();
+    await retry.notify("b", 2);
+    assert.deepEqual(await retry.result(), [["quick", 2], 1]);
+  },
+
   async "a callback comes byte for byte, also to the retry of a task that has waited in vain"(projects) {
     const project = await projects.withWorker();
     const task = await project.submit([

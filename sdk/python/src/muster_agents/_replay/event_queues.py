@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 
 from .._shared.documents import TaskEvent
 from .._shared.values import timestamp_ms
-from .records import Records, is_open
+from .records import Records, is_finished
 from .scope import Scope
 
 
@@ -115,7 +115,7 @@ class EventQueues:
         before any losing branch runs.
         """
         woken: list[Scope] = []
-        unvisited = list(filter(is_open, records.children_of(key)))
+        unvisited = [branch for branch in records.children_of(key) if not is_finished(branch)]
         while unvisited:
             record = unvisited.pop()
             unvisited += records.children_of(record["key"])

@@ -204,7 +204,9 @@ impl EventInboxes {
     /// The events are looked up in the saved records, because in a replay the losing branches may
     /// not have started running.
     pub fn withdraw_inside(&mut self, key: &str, records: &mut Records) -> Vec<String> {
-        let losers = records.inside(key).filter(|record| record.status.is_open());
+        let losers = records
+            .inside(key)
+            .filter(|branch| !branch.status.is_finished());
         let mut unvisited: Vec<&Record> = losers.collect();
         let mut receipts = Vec::new();
         while let Some(record) = unvisited.pop() {

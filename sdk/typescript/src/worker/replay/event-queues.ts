@@ -6,7 +6,7 @@
 //
 // Each receiver is represented by its `Scope`, whose `label` is the name of the event.
 
-import { isOpen, type Records } from "./records.js";
+import { isFinished, type Records } from "./records.js";
 import type { Scope } from "./scope.js";
 
 /** An event as the server lists it. */
@@ -126,7 +126,7 @@ export class Inboxes {
    * The losing branches are found through their stored records, because a replay may not run those branches at all.
    */
   withdrawInside(key: string, records: Records): Scope[] {
-    const unvisited = records.inside(key).filter(isOpen);
+    const unvisited = records.inside(key).filter((branch) => !isFinished(branch));
     const names = new Set<string>();
     for (let record = unvisited.pop(); record; record = unvisited.pop()) {
       for (const inner of records.inside(record.key)) unvisited.push(inner);
