@@ -88,9 +88,9 @@ export class History {
 
   /** The operations of a task's handler that an undo has reversed: its own steps, and the calls of completed children. */
   undoneOperations(id) {
-    const reversedBy = ({ of, op }) => {
+    const reversedBy = ({ of, after, op }) => {
       if (of === id) return op;
-      const ancestry = this.ancestry(of);
+      const ancestry = this.ancestryAtEndOf(after, of);
       const child = this.tasks.get(ancestry[ancestry.indexOf(id) - 1]);
       // The undos of a task that failed by itself may be from long before.
       const isUndone = child?.status === "completed" && this.tasks.get(of).status !== "failed";
@@ -177,6 +177,18 @@ export class History {
   /** The task's id, followed by those of the tasks above it. */
   ancestry(id) {
     return this.#chain(id, "parent_task_id");
+  }
+
+  /**
+   * A task's ancestry when the task `ended` above it came to its end. A child that a client has retried by itself keeps its
+   * parent's id, but passes to that parent's retry.
+   */
+  ancestryAtEndOf(ended, id) {
+    if (!id) return [];
+    const parent = this.tasks.get(id)?.parent_task_id;
+    const hasAdopted = (other) => this.lineage(other).includes(parent) && this.ancestry(other).includes(ended);
+    const adopter = this.wasRequested(id) ? [...this.tasks.keys()].findLast(hasAdopted) : undefined;
+    return [id, ...this.ancestryAtEndOf(ended, adopter ?? parent)];
   }
 
   /** The task's id, followed by those of the tasks that it retries. */

@@ -40,12 +40,9 @@ export function* undoneChildren(history) {
     }
 
     // A child's result is its id.
-    const ancestry = history.ancestry(of);
+    const ancestry = history.ancestryAtEndOf(after, of);
     const place = ancestry.findIndex((id) => isUnsuccessful(history.tasks.get(id)));
-    // A child that a client has retried after its parent's end passes to the parent's retry. It is undone only when that
-    // retry, or a task above it, has ended.
-    const undoneWith = history.wasRequested(ancestry[place - 1]) ? after : ancestry[place];
-    const isRetry = ({ task }) => history.ancestry(task).some((id) => history.lineage(id).indexOf(undoneWith) > 0);
+    const isRetry = ({ task }) => history.lineage(task).indexOf(ancestry[place]) > 0;
     const hasOldResult = ({ op: id, value }) =>
       ["call", "map"].includes(history.kindOf(id)) && [value].flat().includes(ancestry[place - 1]);
     const kept = history.all("returned").find((line) => isRetry(line) && hasOldResult(line));
