@@ -335,6 +335,27 @@ export const HOLD_CASES = {
     }
   },
 
+  async "a retry is held at a renamed step that it has begun anew after an undo"(projects) {
+    const project = await projects.fresh();
+    const old = await project.worker(ONE_SLOT);
+    const packing = (name) => ["stepWith", { name, repeatable: true }, [noting("box"), ["approve", "Go?", "go"]]];
+    const task = await project.submit([
+      ["stepWith", { name: "reserve", undo: "script" }, []],
+      ["byRelease", [packing("pack")], [packing("wrap")]],
+      step("ship", ["fatal", "closed"]),
+    ]);
+    await answer(task, true);
+    await failureOf(task);
+    const retry = await task.retry();
+    await questionOf(retry);
+    await project.parked(retry);
+    await old.kill("SIGTERM");
+
+    await project.worker(NEW_RELEASE);
+    await answer(retry, true);
+    assert.deepEqual([(await holdOf(retry)).step, project.notes(retry)], ["pack", ["box"]]);
+  },
+
   async "a changed child input, an added step and other text before a question hold their tasks too"(projects) {
     const project = await projects.fresh();
     const added = ["byRelease", [], [noting("added")]];

@@ -90,13 +90,16 @@ def _expected_records(records: Sequence[Record], stored: Records) -> Iterator[Re
     # The `began` of the first operation that runs again, and the `order` of the last new outcome.
     rerun_began = 0
     horizon: float = 0
+    # A pending operation has not run in this task, so the task's own records cannot belong to its earlier try.
+    own_horizon: float = 0
     rerun_names: set[str] = set()
     for record in records:
         began = record.get("began", 0)
         is_parallel = began == rerun_began or _precedes_every_failure(record, rerun_names, stored)
         # A cleanup ran between catching an error and raising it again. The next try may not get that error.
         follows_error = record.get("cleanup") or state_of(record).get("optional")
-        is_current = (began >= horizon or is_parallel) and not follows_error
+        is_later = began >= (own_horizon if record.get("attempt") else horizon)
+        is_current = (is_later or is_parallel) and not follows_error
         runs_again = record["status"] in ("failed", "pending")
         # Changed code may replace a failed step, unless that would repeat the work inside it.
         has_work = runs_again and stored.has_completed_work(record["key"])
@@ -106,7 +109,10 @@ def _expected_records(records: Sequence[Record], stored: Records) -> Iterator[Re
         if runs_again or record.get("tries", 1) > 1:
             if began >= horizon:
                 rerun_began = began
-            horizon = math.inf if runs_again else max(horizon, record.get("order", math.inf))
+            new_outcome = math.inf if runs_again else record.get("order", math.inf)
+            horizon = max(horizon, new_outcome)
+            if record["status"] != "pending":
+                own_horizon = max(own_horizon, new_outcome)
             rerun_names.add(record["name"])
 
 

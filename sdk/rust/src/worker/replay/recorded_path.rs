@@ -85,13 +85,21 @@ impl RecordedPath {
         // operation, and the `order` of the last new outcome.
         let mut rerun_began = 0;
         let mut horizon = 0;
+        // A pending operation has not run in this task, so the task's own records cannot belong to
+        // its earlier try.
+        let mut own_horizon = 0;
         let mut rerun_names = HashSet::new();
         let mut previous: Option<&Record> = None;
         for record in records.inside(scope).filter(is_on_path) {
             let follows_error = record.cleanup || record.state.is_optional;
             let is_parallel = record.began == rerun_began
                 || precedes_every_failure(record, &rerun_names, records);
-            let is_current = (record.began >= horizon || is_parallel) && !follows_error;
+            let began_min = if record.attempt > 0 {
+                own_horizon
+            } else {
+                horizon
+            };
+            let is_current = (record.began >= began_min || is_parallel) && !follows_error;
             let runs_again = matches!(record.status, RecordStatus::Failed | RecordStatus::Pending);
             // Changed code may replace a failed step, unless that would repeat the work inside it.
             let has_work = runs_again && records.has_completed_work(&record.key);
@@ -111,11 +119,11 @@ impl RecordedPath {
                 if record.began >= horizon {
                     rerun_began = record.began;
                 }
-                horizon = if runs_again {
-                    u32::MAX
-                } else {
-                    horizon.max(order)
-                };
+                let new_outcome = if runs_again { u32::MAX } else { order };
+                horizon = horizon.max(new_outcome);
+                if record.status != RecordStatus::Pending {
+                    own_horizon = own_horizon.max(new_outcome);
+                }
                 rerun_names.insert(record.name.as_str());
             }
         }

@@ -110,13 +110,15 @@ export class RecordedPath {
     // to an earlier try. These are the `began` of the first such operation, and the `order` of the last new outcome.
     let rerunBegan = 0;
     let horizon = 0;
+    // A pending operation has not run in this task, so the task's own records cannot belong to its earlier try.
+    let ownHorizon = 0;
     const rerunNames = new Set<string>();
     for (const record of siblings) {
       const { key, status, state, cleanup, began = 0, tries = 1, order = Infinity } = record;
       const belongsToOneTry = NESTED_CLEANUP_KEY.test(key);
       const mayFollowError = cleanup || state?.optional;
       const isParallel = began === rerunBegan || precedesEveryFailure(record, rerunNames, records);
-      const isCurrent = (began >= horizon || isParallel) && !mayFollowError;
+      const isCurrent = (began >= (record.attempt ? ownHorizon : horizon) || isParallel) && !mayFollowError;
       const runsAgain = status === "failed" || status === "pending";
       // Changed code may replace a failed step, unless that would repeat the work inside it.
       const hasWork = runsAgain && records.hasCompletedWork(key);
@@ -128,7 +130,9 @@ export class RecordedPath {
 
       if (runsAgain || tries > 1) {
         if (began >= horizon) rerunBegan = began;
-        horizon = runsAgain ? Infinity : Math.max(horizon, order);
+        const newOutcome = runsAgain ? Infinity : order;
+        horizon = Math.max(horizon, newOutcome);
+        if (status !== "pending") ownHorizon = Math.max(ownHorizon, newOutcome);
         rerunNames.add(record.name);
       }
 
