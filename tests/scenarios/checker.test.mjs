@@ -421,3 +421,14 @@ test("G6: a sticky task moves only if its worker has left, and is told so", () =
   assert.match(waking("b", true), /^G6 a sticky task left/);
   for (const wrong of [waking("a", true), waking("b", false, left)]) assert.match(wrong, /misinformed/);
 });
+
+test("G6: a kept handler still knows of the move before its start", () => {
+  const start = (attempt, worker) => line("begun", "A", "main/handler", null, { attempt, worker });
+  const told = (moved) =>
+    verdict(
+      [op("moved1")],
+      [start(1, "a"), start(2, "b"), line("returned", "A", "moved1", moved, { attempt: 3, worker: "b" })],
+    );
+  assert.equal(told(true), "");
+  assert.match(told(false), /misinformed/);
+});

@@ -55,7 +55,10 @@ export function* timeouts(history) {
 
 export function* moves(history) {
   for (const entry of history.all("returned").filter(({ op }) => history.kindOf(op) === "moved")) {
-    const last = history.all("begun").find(({ task, attempt }) => task === entry.task && attempt === entry.attempt - 1);
+    // A kept handler goes on under a new attempt number, and still knows what it was told at its start.
+    const begun = history.all("begun").filter(({ task }) => task === entry.task);
+    const start = begun.find(({ run }) => run === entry.run) ?? entry;
+    const last = begun.find(({ attempt }) => attempt === start.attempt - 1);
     if (!last || history.wasReassigned(entry.task)) continue;
     const hasMoved = last.worker !== entry.worker;
     if (entry.value !== hasMoved)

@@ -46,6 +46,8 @@ export class Run {
   /** These run `code`. */
   #mainWorkers;
   #workerBeside;
+  /** The index of the first line that this turn of the event loop has read. */
+  #readingStart;
   /** @type {Colleague} */
   colleague;
   /** @type {Market | undefined} */
@@ -125,6 +127,20 @@ export class Run {
   note(type, fields) {
     this.log.push({ type, ...fields, at: this.world.now() });
     return this.log.at(-1);
+  }
+
+  /** Notes a worker's line. Pipes that are read together come in any order, so a task's attempts give the order. */
+  noteLine(type, fields) {
+    if (this.#readingStart === undefined) {
+      this.#readingStart = this.log.length;
+      setImmediate(() => (this.#readingStart = undefined));
+    }
+    const entry = this.note(type, fields);
+    const isLater = ({ task, attempt, worker }) =>
+      task === entry.task && attempt > entry.attempt && worker !== entry.worker;
+    const place = this.log.slice(this.#readingStart).findIndex(isLater);
+    if (place >= 0) this.log.splice(this.#readingStart + place, 0, this.log.pop());
+    return entry;
   }
 
   /** A request below /api/v1, by default from the backend. */

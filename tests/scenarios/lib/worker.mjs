@@ -54,7 +54,7 @@ export class Worker {
       // A kill can cut the last line short.
       if (!line.endsWith("}")) return;
       const { type, ...fields } = JSON.parse(line);
-      const entry = run.note(type, { ...fields, ...program.runs, worker: name });
+      const entry = run.noteLine(type, { ...fields, ...program.runs, worker: name });
       if (type === "effect") {
         run.world.killNode();
         run.interruptIfSlow(entry, () => this.#signal(program, "SIGKILL"));
