@@ -21,7 +21,7 @@ from .._attempt.children import PendingChild, has_ended
 from .._attempt.going_on import check_new_operation
 from .._messages.history import text_of
 from .._old_records.checkpoint import is_from_checkpoint
-from .._replay.call_records import is_blank
+from .._replay.call_records import is_binding
 from .._replay.records import Record, RecordChanges, RecordState, state_of
 from .._replay.results import decode_result, encode_result
 from .._replay.scope import Operation, Scope, Wait
@@ -82,7 +82,7 @@ def _has_outcome(record: Record) -> bool:
 
 
 def _check_input(record: Record, input_digest: str, name: object) -> None:
-    if not is_blank(record) and record.get("digest", input_digest) != input_digest:
+    if is_binding(record) and record.get("digest", input_digest) != input_digest:
         raise ReplayDiverged(
             f"the call {name!r} has a different target or input than in an earlier attempt. Compute the target "
             "and the input in a step, so that they stay the same in a replay"
@@ -336,7 +336,7 @@ class _MapRun:
     def _restore(self, index: int) -> None:
         record = self._attempt.replay.reach(self._parent, self._key_of(index))
         _check_input(record, self._digests[index], self._label)
-        if not is_blank(record) and state_of(record).get("variant") not in (None, self._state.get("variant")):
+        if is_binding(record) and state_of(record).get("variant") not in (None, self._state.get("variant")):
             error = ReplayDiverged(
                 f"the map() calls to {self._label} started in a different order than in an earlier "
                 "attempt. Give each call an id, so that a replay can find the call's recorded result"

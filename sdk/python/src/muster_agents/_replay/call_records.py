@@ -8,16 +8,16 @@ from collections.abc import Callable
 from .records import Record, Records, state_of
 
 
-def is_blank(record: Record) -> bool:
-    """Returns whether no child and no recorded rejection depend on the call's input."""
+def is_binding(record: Record) -> bool:
+    """Returns whether a child or a recorded rejection may depend on the call's input."""
     state = state_of(record)
     is_used = "child" in record or "requested" in state or "rejected" in state
-    return not record or (record["status"] == "withdrawn" and not is_used)
+    return bool(record) and (record["status"] != "withdrawn" or is_used)
 
 
 def note_request(records: Records, key: str, write_running: Callable[[], object]) -> None:
     record = records.get(key)
-    if is_blank(record):
+    if not is_binding(record):
         write_running()
     elif record["status"] != "running":
         # The status stays, because the server and a replay build the request from it.
