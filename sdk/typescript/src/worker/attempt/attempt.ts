@@ -660,7 +660,7 @@ export class Attempt {
   /** Waits until the server has all records, or the attempt has ended. */
   async storeRecords(): Promise<void> {
     const { replay } = this;
-    const commitNumber = replay.records.hasPending ? replay.save() : replay.outbox.lastCommitNumber;
+    const commitNumber = replay.savePending();
     this.sendOutbox();
     await this.changed.until(() => this.hasEnded || replay.outbox.storedCommits >= commitNumber);
   }

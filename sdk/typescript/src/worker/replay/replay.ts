@@ -330,7 +330,12 @@ export class Replay {
       const { kind, state } = this.records.get(key) ?? {};
       if (isBinding && (kind === "step" || kind === "race")) this.records.put(key, { state: { ...state, next } });
     }
-    scope.failuresCommit = this.records.hasPending ? this.save() : this.outbox.lastCommitNumber;
+    scope.failuresCommit = this.savePending();
+  }
+
+  /** Sends the pending records, if there are any. Returns the number of the commit after which all are stored. */
+  savePending(): number {
+    return this.records.hasPending ? this.save() : this.outbox.lastCommitNumber;
   }
 
   /** Records when each unfinished step of a race began, so that the time until the next worker does not count. */
