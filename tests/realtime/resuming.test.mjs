@@ -273,11 +273,10 @@ describe("subscriptions across a close", () => {
 
   test("a peer that keeps changing its subscriptions leaves a bounded number of positions", async () => {
     await publish("runs/many", 1);
-    const count = async () => {
-      // Positions end sooner than these rows, and checkpoints end later.
+    const count = async (lifetimeMsMax) => {
       const now = Date.now() + aheadMs;
-      const period = `${now + HOUR_MS} AND ${now + 23 * HOUR_MS + 60_000}`;
-      const query = `SELECT 'rows=' || count(*) FROM app_positions WHERE ends_at BETWEEN ${period}`;
+      const upperBound = lifetimeMsMax ? `AND ends_at <= ${now + lifetimeMsMax}` : "";
+      const query = `SELECT 'rows=' || count(*) FROM app_positions WHERE ends_at > ${now + HOUR_MS} ${upperBound}`;
       return Number(/rows=(\d+)/.exec(JSON.stringify(await world.cluster.postgres.query(query)))[1]);
     };
     await world.cluster.postgres.query("DELETE FROM app_positions");
@@ -287,8 +286,10 @@ describe("subscriptions across a close", () => {
       const subscribe = (n) => peer.ask({ type: "subscribe", channel: `runs/many?last=${round * 90 + n + 1}` });
       for (const { type } of await Promise.all(range(90).map(subscribe))) assert.equal(type, "ack");
       peer.socket.terminate();
-      await becomes(count, Math.min(round * 90, 200) + 90);
+      // Checkpoints end later than this, and could be mistaken for the round's rows.
+      await becomes(() => count(23 * HOUR_MS + 60_000), Math.min(round * 90, 200) + 90);
     }
+    await becomes(() => count(), 200 + 90);
   });
 
   test("a peer that returns too late to resume is told of the gap, once", async () => {
