@@ -21,9 +21,6 @@ use crate::base::time::Timestamp;
 
 /// The error type of a task that a library has stopped before it could repeat an effect.
 pub const STRICT_STOP: &str = "strict_stop";
-/// The code of the warning about a task that lacks the progress of an earlier handler. It stops the
-/// task even if the worker is not strict.
-pub const HANDLER_RESTARTED: &str = "handler_restarted";
 
 /// The metric's label for the codes that a worker has made up.
 pub const OTHER_CODE: &str = "other";
