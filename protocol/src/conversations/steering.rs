@@ -56,6 +56,8 @@ pub fn keeps_unread_messages(task: &Task) -> bool {
 
 /// Appends the unread steering messages to a task's assembled output. A message was read if the
 /// output has a `message` part with its id.
+///
+/// The appended parts are marked `unread`, because no handler has checked their text.
 pub fn append_unread_messages(output: &mut PartFolder, task: &Task, messages: &[TaskMessage]) {
     let read_ids = read_message_ids(output.parts());
     let unread = messages
@@ -64,6 +66,7 @@ pub fn append_unread_messages(output: &mut PartFolder, task: &Task, messages: &[
     let to_part = |message: &TaskMessage| {
         StreamPart::new(PartKind::Message)
             .with("id", &message.id)
+            .with("unread", &true)
             .with_text(&message.content)
     };
     output.set_trailing_parts(unread.map(to_part).collect());
