@@ -98,15 +98,7 @@ fn input_of<Input: Serialize + DeserializeOwned>(task: &Task) -> Result<Input> {
     if let Some(undoing) = task.undoing() {
         // A type such as `()` says that the undo does not need the result.
         let result = undoing.result.filter(|_| size_of::<Input>() > 0);
-        // The undo must run even if the result does not fit.
-        let input = decode_input(result.unwrap_or(&Value::Null)).or_else(|error| {
-            let no_input = decode_input(&Value::Null).map_err(|_| error)?;
-            log::warn!(
-                "task {}: the undo gets no input, because its step's result has another type",
-                task.id()
-            );
-            Ok(no_input)
-        });
+        let input = decode_input(result.unwrap_or(&Value::Null));
         return Ok(input.map_err(Error::about_own_task)?.value);
     }
 

@@ -1,7 +1,6 @@
 """Calls a handler, which can be asynchronous or synchronous, and can return a result or yield output."""
 
 import inspect
-import logging
 from collections.abc import Callable, Sequence
 from contextlib import aclosing, closing
 from dataclasses import dataclass
@@ -19,8 +18,6 @@ from .._typed.task_type import TaskType, check_input_is_whole, decode_input, enc
 from .middleware import Call, Middleware, through_middleware
 from .sync_task import SyncTask
 from .task import Task
-
-log = logging.getLogger("muster_agents")
 
 Handler = Callable[..., Any]
 """A function that processes a task.
@@ -67,21 +64,12 @@ class Registration:
         return name.strip().lower() == self.capability.strip().lower()
 
 
-def _undo_input(task_type: TaskType, result: Any, task_id: str) -> Any:
-    """Decodes the result of the step to undo. The undo must run even if that fails."""
-    try:
-        return decode_input(task_type, to_json(result))
-    except Exception:
-        log.warning("task %s: the undo gets no input, because its step's result has another type", task_id)
-        return None
-
-
 def with_type(handler: Handler, task_type: TaskType) -> Handler:
     """Wraps a handler that takes a task and a typed input, so that it takes only the task."""
 
     def input_of(task: Task | SyncTask) -> Any:
         if undoing := task.undoing:
-            return _undo_input(task_type, undoing.result, task.id) if undoing.finished else None
+            return decode_input(task_type, to_json(undoing.result)) if undoing.finished else None
 
         records = task._attempt.replay.records
         if len(records) == 0:

@@ -7,7 +7,7 @@ import type { Fields } from "../../client/values.js";
 import { ReplayDiverged } from "../errors.js";
 import { checkedJson } from "../replay/encoding.js";
 import { filledDefaults, withDefaults } from "../replay/input-defaults.js";
-import { type Attempt, warn } from "./attempt.js";
+import type { Attempt } from "./attempt.js";
 import { misspeltFields } from "./misspelt-fields.js";
 
 /** Returns the JSON Schema of the input. It is empty if the schema library cannot supply one. */
@@ -43,16 +43,7 @@ async function decodeAgain(type: TaskType, json: unknown): Promise<unknown> {
   }
 }
 
-/**
- * The input of a typed undo is the result of its step. A schema describes JSON, so it gets the result's JSON form. The
- * undo must run even if that does not fit.
- */
-export async function undoInput(type: TaskType, result: unknown, taskId: string): Promise<unknown> {
-  if (!type.input) return result;
-  try {
-    return await decodeInput(type, checkedJson("the result of the step to undo", result));
-  } catch {
-    warn(`task ${taskId}: the undo gets no input, because its step's result has another type`);
-    return undefined;
-  }
+/** The input of a typed undo is the result of its step. A schema describes JSON, so it gets the result's JSON form. */
+export function undoInput(type: TaskType, result: unknown): unknown {
+  return type.input ? decodeInput(type, checkedJson("the result of the step to undo", result)) : result;
 }

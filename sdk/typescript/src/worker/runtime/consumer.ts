@@ -175,7 +175,7 @@ export function withType(handler: (task: WorkerTask, input: unknown) => unknown,
   return async (task) => {
     let input: unknown;
     if (!task.undoing) input = await typedInput(attemptOf(task), type, schema, task.input);
-    else if (task.undoing.finished) input = await undoInput(type, task.undoing.result, task.id);
+    else if (task.undoing.finished) input = await undoInput(type, task.undoing.result);
     return typedOutput(type, await collectOutput(await handler(task, input), task));
   };
 }
