@@ -22,8 +22,9 @@ use super::duplicate_timers::handle_duplicate_timers;
 use super::frame::{IncomingFrame, ListedConnection, OutgoingFrame};
 use super::http::Request;
 use super::state::READONLY;
-use super::task::TaskStream;
+use super::task::{Task, TaskStream};
 use super::timer::Timer;
+use crate::client::files::transfers::HANDLER_TASK_ID;
 use crate::error::{Error, GENERIC_FAILURE_MESSAGE, Result, catch_panic};
 
 /// How long a hook may run before the log reports that it holds up other work.
@@ -208,13 +209,10 @@ async fn run_hook<A: Agent>(
                 .await;
         }
         ("task", _, Some(reply_stream)) => {
-            let output = agent
-                .on_task(
-                    context,
-                    &frame.task.read()?,
-                    &TaskStream::new(reply_stream.clone()),
-                )
-                .await?;
+            let task: Task = frame.task.read()?;
+            let stream = TaskStream::new(reply_stream.clone());
+            let hook = async { agent.on_task(context, &task, &stream).await };
+            let output = HANDLER_TASK_ID.scope(task.id.clone(), hook).await?;
             return Ok(done.maybe("value", unless_null(output)));
         }
         ("timer", ..) => {

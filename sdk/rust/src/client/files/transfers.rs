@@ -20,8 +20,8 @@ use crate::error::{Error, Result};
 pub const URL_LIFETIME: Duration = Duration::from_secs(3_600);
 
 tokio::task_local! {
-    /// The id of the task whose handler is running. It is not set in Tokio tasks that the handler
-    /// spawns.
+    /// The id of the task whose handler or `on_task` hook is running. It is not set in Tokio tasks
+    /// that they spawn.
     pub static HANDLER_TASK_ID: String;
 }
 

@@ -22,6 +22,7 @@ use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tokio::sync::Notify;
 use tokio::sync::futures::Notified;
+use tokio::task::LocalKey;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -58,7 +59,7 @@ const BUDGET_CHECK_VALID_FOR: Duration = Duration::from_millis(20);
 
 tokio::task_local! {
     /// The attempt, and the key of the scope (the handler or a step) that is being polled. It is
-    /// not set in Tokio tasks that the handler spawns.
+    /// not set in Tokio tasks that the handler spawns. Read it with [`Attempt::own_local`].
     pub static CURRENT_SCOPE: (Arc<Attempt>, String);
     /// A token for a thread that `Task::run_blocking` started. It is cancelled when the handler
     /// stops waiting for that thread's result.
@@ -389,15 +390,15 @@ impl Attempt {
     /// own work. The handler would otherwise react to the error, and `try_join!` would drop the
     /// protected steps.
     pub async fn halt_if_outliving(&self) {
-        if !is_outliving() {
+        if self.own_local(&IS_OUTLIVING) != Some(true) {
             return;
         }
 
-        let is_protected_work = CURRENT_SCOPE.try_with(|(_, key)| {
+        let is_protected_work = self.own_scope().is_some_and(|key| {
             let state = self.state.lock();
-            state.interruptions.protected.contains(key) && state.replay.working.contains(key)
+            state.interruptions.protected.contains(&key) && state.replay.working.contains(&key)
         });
-        if !is_protected_work.unwrap_or(false) {
+        if !is_protected_work {
             std::future::pending::<()>().await;
         }
     }
@@ -406,8 +407,23 @@ impl Attempt {
         if self.ended.is_cancelled() {
             Err(ended())
         } else {
-            check_awaited()
+            self.check_awaited()
         }
+    }
+
+    /// A `run_blocking` thread can outlive its step, and must not write into a later step. This
+    /// method fails if it is called from such a thread after the step has ended.
+    fn check_awaited(&self) -> Result {
+        let abandoned = self.own_local(&ABANDONED);
+        if abandoned.is_some_and(|token| token.is_cancelled()) {
+            return Err(Error::coded(
+                "claim_lost",
+                "this thread can no longer use the task, because the step that started this thread \
+                 has ended",
+            ));
+        }
+
+        Ok(())
     }
 
     pub fn stop_reason(&self) -> Option<StopReason> {
@@ -527,11 +543,28 @@ impl Attempt {
         Box::pin(self.wait_in(key, Wait::Replay, self.unless_ended(pending()))).await
     }
 
+    /// Reads a task-local value, unless it belongs to another attempt. One task's handler may call
+    /// the methods of another task, for example through a callback of a client that they share.
+    pub fn own_local<T: Clone + 'static>(&self, local: &'static LocalKey<T>) -> Option<T> {
+        let is_foreign = CURRENT_SCOPE
+            .try_with(|(attempt, _)| !std::ptr::eq(Arc::as_ptr(attempt), self))
+            .unwrap_or(false);
+        if is_foreign {
+            return None;
+        }
+        local.try_with(T::clone).ok()
+    }
+
+    /// Returns the key of the caller's scope, or `None` if the caller runs in a spawned Tokio task
+    /// or in the handler of another attempt.
+    pub fn own_scope(&self) -> Option<String> {
+        self.own_local(&CURRENT_SCOPE).map(|(_, key)| key)
+    }
+
     /// Returns the key of the scope (the handler or a step) in which the caller runs.
     pub fn scope(&self) -> Result<String> {
         self.check_running()?;
-        let key = CURRENT_SCOPE.try_with(|(_, key)| key.clone());
-        Ok(key.unwrap_or_else(|_| ROOT.into()))
+        Ok(self.own_scope().unwrap_or_else(|| ROOT.into()))
     }
 
     /// Runs the handler, or one try of a step's function.
@@ -564,13 +597,14 @@ impl Attempt {
         self.go_on(&scope, going_on).await?;
 
         match self.write_in(&scope, part.into()).await {
-            // The write came from a spawned Tokio task. Handlers often ignore the result of a
-            // spawned task, and the output would then be lost silently. Fail the whole task
-            // instead.
-            Err(error) if error.is_fatal() && CURRENT_SCOPE.try_with(|_| ()).is_err() => {
+            // The write came from a spawned Tokio task or from another task's handler. Such code
+            // often ignores the result, and the output would then be lost silently. Fail the whole
+            // task instead.
+            Err(error) if error.is_fatal() && self.own_scope().is_none() => {
                 Err(self.fail_with(Error::fatal(format!(
                     "{error}. Code that you start with `tokio::spawn` or in a new thread runs outside the \
-                     current step. To write output as part of the step, use join! or task.run_blocking() instead"
+                     current step, and so does a callback that another task calls. To write output as part of the \
+                     step, use join! or task.run_blocking() instead"
                 ))))
             }
             written => written,
@@ -578,7 +612,10 @@ impl Attempt {
     }
 
     pub async fn write_in(&self, scope: &str, part: Part) -> Result {
-        self.change(|state| check_awaited().and_then(|()| state.replay.write(scope, part)))?;
+        self.change(|state| {
+            self.check_awaited()
+                .and_then(|()| state.replay.write(scope, part))
+        })?;
         // Yield now and then, because a handler that awaits nothing else could not be cancelled.
         tokio::task::coop::consume_budget().await;
         self.unless_ended(self.until(|state| (!state.replay.outbox.is_full()).then_some(())))
@@ -676,23 +713,6 @@ fn clock_offset_ms(task: &AssignedTask, lead_ms: u64) -> i64 {
     }
 }
 
-/// A `run_blocking` thread can outlive its step, and must not write into a later step. This
-/// function fails if it is called from such a thread after the step has ended.
-fn check_awaited() -> Result {
-    if ABANDONED
-        .try_with(CancellationToken::is_cancelled)
-        .unwrap_or(false)
-    {
-        return Err(Error::coded(
-            "claim_lost",
-            "this thread can no longer use the task, because the step that started this thread has \
-             ended",
-        ));
-    }
-
-    Ok(())
-}
-
 /// Returns the error that an operation gets after its attempt has ended.
 pub fn ended() -> Error {
     Error::coded("claim_lost", "the task was cancelled or parked")
@@ -710,3 +730,6 @@ impl ShorteningListener for Attempt {
         }
     }
 }
+
+#[cfg(test)]
+mod tests;

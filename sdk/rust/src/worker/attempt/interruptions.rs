@@ -102,7 +102,7 @@ impl<'a> StepGuard<'a> {
         let path = &replay.scope(key).path;
         let protected = &mut interruptions.protected;
         // A step in a spawned Tokio task goes on without the handler.
-        let is_in_handler = IS_OUTLIVING.try_with(|_| ()).is_ok();
+        let is_in_handler = attempt.own_local(&IS_OUTLIVING).is_some();
         let is_protected =
             is_in_handler && (has_undo || path.iter().any(|outer| protected.contains(outer)));
         if is_protected {

@@ -8,7 +8,6 @@ use std::future::pending;
 
 use super::operation::Operation;
 use crate::error::Result;
-use crate::worker::attempt::handle::CURRENT_SCOPE;
 use crate::worker::replay::engine::Replay;
 use crate::worker::replay::records::{ROOT, RecordKind};
 use crate::worker::replay::scope::{Scope, Wait};
@@ -17,8 +16,7 @@ use crate::worker::replay::scope::{Scope, Wait};
 /// shutting down and another worker can do the work instead, it waits until the attempt ends.
 pub async fn pause_if_draining(operation: &Operation) -> Result {
     let Operation { attempt, key, .. } = operation;
-    // `CURRENT_SCOPE` is not set in Tokio tasks that the handler has spawned.
-    let is_spawned = CURRENT_SCOPE.try_with(|_| ()).is_err();
+    let is_spawned = attempt.own_scope().is_none();
     if !attempt.drain.is_cancelled() || !may_pause(&attempt.state.lock().replay, key, is_spawned) {
         return Ok(());
     }

@@ -19,7 +19,7 @@ use super::going_on::before_operation;
 use super::race_order::{RaceAction, await_race_order};
 use crate::error::{Error, Result};
 use crate::old_records::OldFormat;
-use crate::worker::attempt::handle::{ABANDONED, Attempt, CURRENT_SCOPE};
+use crate::worker::attempt::handle::{ABANDONED, Attempt};
 use crate::worker::attempt::outcomes::Inbox;
 use crate::worker::attempt::state::AttemptState;
 use crate::worker::replay::engine::Replay;
@@ -53,10 +53,10 @@ impl Operation {
         attempt.check_running()?;
         // Work out whether this operation begins in the same order in every replay (`is_anchored`).
         // That is true if it directly follows another operation in the handler's own future. It is
-        // never true in a spawned Tokio task (`CURRENT_SCOPE` is not set) or in a blocking thread
+        // never true in a spawned Tokio task (which has no scope) or in a blocking thread
         // (`ABANDONED` is set), because their timing varies.
         let is_in_handler =
-            CURRENT_SCOPE.try_with(|_| ()).is_ok() && ABANDONED.try_with(|_| ()).is_err();
+            attempt.own_scope().is_some() && attempt.own_local(&ABANDONED).is_none();
         let entered = attempt.change_when_thawed(|state| {
             let is_anchored = is_in_handler && state.anchored_polls > 0;
             let key = state.replay.enter(parent, identity, is_anchored)?;

@@ -64,9 +64,10 @@ impl Task {
         // Choose the token to wait for. A `run_blocking` thread has its own token (`ABANDONED`),
         // which is cancelled when the handler stops waiting for the thread. Any other thread waits
         // for the end of the attempt.
-        let ended = ABANDONED
-            .try_with(Clone::clone)
-            .unwrap_or_else(|_| self.0.ended.clone());
+        let ended = self
+            .0
+            .own_local(&ABANDONED)
+            .unwrap_or_else(|| self.0.ended.clone());
         block_until_cancelled(&ended, timeout);
         self.stop_reason()
     }
