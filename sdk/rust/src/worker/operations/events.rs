@@ -73,7 +73,9 @@ impl Event {
         let stored: EventContent<'_> = view(stored);
         let raw = match stored.text {
             Some(body) => body.as_bytes().to_vec(),
-            None => STANDARD.decode(stored.base64).map_err(Error::fatal)?,
+            None => STANDARD
+                .decode(stored.base64)
+                .map_err(|error| Error::fatal(format!("the event is damaged: {error}")))?,
         };
 
         let (body, query) = if let Some(format) = old_format {
