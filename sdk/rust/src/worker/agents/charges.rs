@@ -8,7 +8,7 @@ use crate::amount::{Amount, invalid_amount};
 use crate::error::Result;
 use crate::worker::operations::operation::Operation;
 use crate::worker::operations::race_order::{RaceAction, await_race_order};
-use crate::worker::operations::steps::{replay_outcome, warn_if_effect_changed};
+use crate::worker::operations::steps::{check_effect_input, replay_outcome};
 use crate::worker::replay::records::RecordKind;
 use crate::worker::replay::scope::{MatchBy, OperationIdentity};
 use crate::worker::task::handle::Task;
@@ -36,7 +36,7 @@ impl Task {
 
         let operation = Operation::begin(&self.0, identity).await?;
         if operation.is_finished() {
-            warn_if_effect_changed(&operation, &[]);
+            check_effect_input(&operation, &[])?;
             let paid = replay_outcome(&operation).await.map(drop);
             return operation.end(paid).await;
         }

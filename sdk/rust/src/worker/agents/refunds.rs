@@ -5,8 +5,8 @@ use serde_json::json;
 
 use crate::client::agents::refunds::{self, Dispute, Refund};
 use crate::error::Result;
-use crate::worker::attempt::warnings::WarningCode;
 use crate::worker::operations::steps::Step;
+use crate::worker::replay::matching::changed_effect;
 use crate::worker::task::handle::Task;
 use crate::worker::task::request_step::request_step;
 
@@ -40,8 +40,8 @@ impl Task {
         let step = payment_step(self, "refund", task_id, key);
         let refund = request_step(self, step, refunding).await?;
         if amount.is_some_and(|amount| amount != refund.amount) {
-            let name = format!("refund {task_id}");
-            self.0.warn(WarningCode::StepInputChanged, Some(&name));
+            let error = changed_effect(&format!("refund {task_id}"));
+            return Err(self.0.fail_with(error));
         }
         Ok(refund)
     }

@@ -35,6 +35,7 @@ use crate::worker::attempt::step_timeouts::until_timed_out;
 use crate::worker::attempt::unstopped_steps::{RunningCode, await_earlier_try};
 use crate::worker::attempt::warnings::WarningCode;
 use crate::worker::replay::digests::digest;
+use crate::worker::replay::matching::changed_effect;
 use crate::worker::replay::race_clocks::StepBackoff;
 use crate::worker::replay::records::{ROOT, RecordKind, RecordStatus};
 use crate::worker::replay::scope::{MatchBy, OperationIdentity, UsageReports, Wait};
@@ -320,7 +321,7 @@ impl Step {
         let is_replayed = operation.is_finished();
         let outcome = async {
             if is_replayed {
-                warn_if_effect_changed(&operation, &self.earlier_digests);
+                check_effect_input(&operation, &self.earlier_digests)?;
                 let value = replay_outcome(&operation).await?;
                 let request = self.repeats_request.then(&mut next_try).flatten();
                 if let Some(request) = request.map(Box::pin) {
@@ -649,29 +650,36 @@ pub(crate) async fn replay_outcome(operation: &Operation) -> Result<Value> {
     Err(operation.replay_error())
 }
 
-/// Warns if a charge or a message got the finished record of other arguments, because of its
-/// position. The arguments of a retry rightly differ in the task's id, so the record may also have
-/// one of the `earlier_digests`.
-pub(crate) fn warn_if_effect_changed(operation: &Operation, earlier_digests: &[String]) {
-    let name = {
-        let replay = &operation.attempt.state.lock().replay;
-        let identity = &replay.scope(&operation.key).identity;
-        let Some(record) = replay.records.get(&operation.key) else {
-            return;
+/// Ends the attempt if a charge or a message got the finished record of other arguments, because it
+/// would be lost. The arguments of a retry rightly differ in the task's id, so the record may also
+/// have one of the `earlier_digests`. Records of an old format allowed any change.
+pub(crate) fn check_effect_input(operation: &Operation, earlier_digests: &[String]) -> Result {
+    let Operation { attempt, key, .. } = operation;
+    let (name, has_old_format) = {
+        let replay = &attempt.state.lock().replay;
+        let identity = &replay.scope(key).identity;
+        let Some(record) = replay.records.get(key) else {
+            return Ok(());
         };
         let Some(recorded_digest) = &record.digest else {
-            return;
+            return Ok(());
         };
 
         let is_same = record.digest == identity.digest || earlier_digests.contains(recorded_digest);
         if identity.match_by != MatchBy::Effect || is_same {
-            return;
+            return Ok(());
         }
-        record.name.clone()
+        (
+            record.name.clone(),
+            replay.records.old_format(key).is_some(),
+        )
     };
-    operation
-        .attempt
-        .warn(WarningCode::StepInputChanged, Some(&name));
+
+    if !has_old_format {
+        return Err(attempt.fail_with(changed_effect(&name)));
+    }
+    attempt.warn(WarningCode::StepInputChanged, Some(&name));
+    Ok(())
 }
 
 pub(crate) async fn complete(operation: &Operation, value: Value) -> Result<Value> {

@@ -31,8 +31,8 @@ pub struct Blame {
     pub has_diverged: bool,
     /// The keys of the failed operations, starting with those that led to the try's error.
     pub failed: Vec<String>,
-    /// The keys of the steps and calls that completed after those failures. They may be cleanup
-    /// code that has undone earlier work.
+    /// The keys of the steps, calls and races that completed after those failures. They may be
+    /// cleanup code that has undone earlier work.
     pub later: Vec<String>,
     /// The keys of the steps that began after those failures, and failed too. Such a step may still
     /// have had its effect.
@@ -79,8 +79,15 @@ fn repetition_name(record: &Record) -> String {
     }
 }
 
-fn may_reverse_work(record: &Record) -> bool {
-    matches!(record.kind, RecordKind::Step | RecordKind::Call) && !record.state.reverses_nothing
+/// A race stands for the steps and calls inside it.
+fn may_reverse_work(records: &Records, record: &Record) -> bool {
+    match record.kind {
+        RecordKind::Step | RecordKind::Call => !record.state.reverses_nothing,
+        RecordKind::Race | RecordKind::Branch => records
+            .inside(&record.key)
+            .any(|inner| may_reverse_work(records, inner)),
+        _ => false,
+    }
 }
 
 /// Keeps a failed step from running again after a cleanup, if that attempt died before it could end
@@ -108,9 +115,10 @@ pub(super) fn restore_unreported(records: &mut Records) {
 fn flag_optional_steps(records: &mut Records, scope: &str) {
     let mut last_steps = Vec::new();
     for record in records.inside(scope) {
-        if may_reverse_work(record) {
+        let has_steps = record.kind == RecordKind::Step || records.has_effect(record);
+        if may_reverse_work(records, record) {
             last_steps.clear();
-        } else if record.kind == RecordKind::Step && !record.state.is_optional {
+        } else if has_steps && !record.state.is_optional {
             last_steps.push(record.key.clone());
         }
     }
@@ -282,7 +290,7 @@ impl Failures {
         blamed
     }
 
-    /// Returns the keys of the steps and calls that completed after one of the `blamed` failures.
+    /// Returns the keys of the steps, calls and races that completed after a `blamed` failure.
     fn completed_after(&self, records: &Records, blamed: &[Failure]) -> Vec<String> {
         let peers: HashSet<_> = blamed
             .iter()
@@ -305,23 +313,28 @@ impl Failures {
 
         let mut later = Vec::new();
         for (index, key) in self.begun.iter().enumerate() {
-            let Some(record) = records.get(key) else {
+            // A map has no record of its own, so its first child stands for it.
+            let first_child = key
+                .strip_suffix("/pull#1")
+                .map(|map| format!("{map}/call:0#1"));
+            let Some(record) = records.get(first_child.as_ref().unwrap_or(key)) else {
                 continue;
             };
 
-            let has_effect = record.status == RecordStatus::Completed && may_reverse_work(record);
+            let has_effect =
+                record.status == RecordStatus::Completed && may_reverse_work(records, record);
             let is_later = first_failures
                 .get(&record.parent)
                 .is_some_and(|first| index >= *first);
             if has_effect && is_later && !peers.contains(&repetition_name(record)) {
-                later.push(key.clone());
+                later.push(record.key.clone());
             }
         }
 
         later
     }
 
-    /// Returns the keys of the failed steps that began after the first `blamed` failure of their
+    /// Returns the keys of the failed steps and races that began after the first `blamed` failure of their
     /// scope, and that have another name than that failure.
     fn failed_after(&self, records: &Records, blamed: &[Failure]) -> Vec<String> {
         let mut first_failures = HashMap::new();
@@ -337,8 +350,8 @@ impl Failures {
         let mut later = Vec::new();
         for (index, key) in self.begun.iter().enumerate() {
             if let Some(record) = records.get(key)
-                && record.kind == RecordKind::Step
-                && may_reverse_work(record)
+                && matches!(record.kind, RecordKind::Step | RecordKind::Race)
+                && may_reverse_work(records, record)
                 && matches!(record.status, RecordStatus::Caught | RecordStatus::Failed)
                 && let Some((at, first)) = first_failures.get(&record.parent)
                 && index >= *at

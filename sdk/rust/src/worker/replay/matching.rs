@@ -37,9 +37,6 @@ pub struct RecordMatcher {
     /// have gone to the wrong operation.
     overruled: HashSet<String>,
     completed: HashSet<u32>,
-    /// True if these operations may run in parallel. It is set when one of them begins while
-    /// another is still running, or after a wait that the library does not record.
-    may_be_parallel: bool,
     /// Whether an effect (a charge or a message) matched a record at a different position.
     is_reordered: bool,
     /// The name of an effect that matched no record, and was therefore performed in this attempt.
@@ -97,7 +94,6 @@ impl RecordMatcher {
     /// operation began or ended. Such an operation begins at the same point in every replay.
     pub fn begin(&mut self, is_anchored: bool) {
         self.is_unordered |= self.open > 0 && !is_anchored;
-        self.may_be_parallel |= self.open > 0 || !is_anchored;
         self.open += 1;
         self.count += 1;
     }
@@ -180,7 +176,7 @@ impl RecordMatcher {
     /// arguments are interchangeable, so each may take the other's record.
     pub fn key_of_effect(&mut self, digest: &str, name: &str) -> Result<String> {
         let is_taken = self.taken.contains(&self.count);
-        let mut candidate =
+        let candidate =
             Some(self.count).filter(|number| !is_taken && self.recorded.contains_key(number));
         let fitting =
             candidate.filter(|candidate| self.recorded[candidate].as_deref() == Some(digest));
@@ -189,22 +185,11 @@ impl RecordMatcher {
             return Ok(self.take(number));
         }
 
-        // This is the nth operation, but an earlier operation has already taken the nth record
-        // because the arguments were equal. The code is sequential, so the operations cannot really
-        // have swapped places. Give this operation the record that the earlier operation left
-        // unused.
-        if is_taken && !self.may_be_parallel {
-            candidate = self
-                .recorded
-                .keys()
-                .copied()
-                .filter(|number| !self.taken.contains(number))
-                .min();
-        }
-
-        let order_varies = self.is_unordered || (self.may_be_parallel && self.is_reordered);
+        // No record has these arguments. If the order can be trusted, an unfinished record keeps its
+        // idempotency key. With a finished one, the caller checks whether the arguments may differ.
         if let Some(number) = candidate
-            && !order_varies
+            && !self.is_unordered
+            && !self.is_reordered
         {
             self.overruled.extend(self.recorded[&number].clone());
             return Ok(self.take(number));
@@ -258,6 +243,10 @@ impl RecordMatcher {
         self.taken.insert(number);
         format!("{}#{number}", self.stem)
     }
+}
+
+pub fn changed_effect(name: &str) -> Error {
+    repeated(name, "would replace")
 }
 
 fn repeated(name: &str, what: &str) -> Error {

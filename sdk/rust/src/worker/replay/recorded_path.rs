@@ -107,7 +107,7 @@ impl RecordedPath {
             path.add(
                 record,
                 (is_current && stands).then(|| records.gaps_before(record)),
-                records.oldest_format.is_some(),
+                records,
             );
 
             if let Some(earlier) = previous.replace(record) {
@@ -132,15 +132,13 @@ impl RecordedPath {
     }
 
     /// `gaps` is the number of dropped records before this one, or `None` if it is not expected.
-    fn add(&mut self, record: &Record, gaps: Option<usize>, has_old_format: bool) {
+    fn add(&mut self, record: &Record, gaps: Option<usize>, records: &Records) {
         self.has_records = true;
         if gaps == Some(0) {
             self.expected.insert(record.number);
         }
 
-        let is_effect = matches!(record.kind, RecordKind::Step | RecordKind::Call)
-            && record.status != RecordStatus::Caught;
-        match gaps.filter(|_| is_effect) {
+        match gaps.filter(|_| records.has_effect(record)) {
             Some(0) => {
                 let name = record.name.clone();
                 self.unreached_effects.insert(record.number, name);
@@ -157,7 +155,7 @@ impl RecordedPath {
         {
             let children = self.children.entry(prefix.to_owned()).or_default();
             children.unmatched.insert(record.number);
-            if has_old_format {
+            if records.oldest_format.is_some() {
                 children.not_passed.push_back(record.number);
             }
         }

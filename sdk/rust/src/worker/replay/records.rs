@@ -450,6 +450,14 @@ impl Records {
         })
     }
 
+    /// Returns whether the record, or one inside it, is a step or a call that has or may have had an
+    /// effect.
+    pub fn has_effect(&self, record: &Record) -> bool {
+        let is_work = matches!(record.kind, RecordKind::Step | RecordKind::Call);
+        let stands = record.status == RecordStatus::Completed || record.status.is_open();
+        (is_work && stands) || self.inside(&record.key).any(|inner| self.has_effect(inner))
+    }
+
     pub fn set_old_format(&mut self, key: &str, format: OldFormat) {
         self.old_formats.insert(key.to_owned(), format);
         self.oldest_format = Some(
