@@ -360,6 +360,8 @@ describe("the Rust library", { concurrency: 4 }, () => {
     assert.deepEqual(await reasonsOf({ do: "fail" }), ["it cannot be done", generic]);
     assert.deepEqual(await reasonsOf({ do: "refuse" }), ["we are closed", "we are closed"]);
     assert.deepEqual(await reasonsOf({ do: "panic" }), [FAILED, generic]);
+    const reading = await ends({ do: "read another file", url: server.url, key: agent.key }, "completed");
+    assert.equal(reading.output, "not_found", "a Client in on_task reads only the task's files");
     const waiting = await server.task(hirer, agent, { do: "wait" });
     await until("it works", async () => (await log(server, hirer, waiting)).length > 0);
     await server.ok("POST", `/api/v1/tasks/${waiting.id}/cancel`, { key: hirer.key, body: {} });

@@ -1,6 +1,7 @@
 //! An agent of the marketplace.
 
-use muster_agents::{Agent, Chunk, Context, Error, Result, Task, TaskStream, Value, json};
+use muster_agents::client::Upload;
+use muster_agents::{Agent, Chunk, Client, Context, Error, Result, Task, TaskStream, Value, json};
 
 pub struct Worker;
 
@@ -18,6 +19,13 @@ impl Agent for Worker {
             Some("fail") => return Err(Error::new("it cannot be done")),
             Some("refuse") => return Err(Error::for_user("we are closed")),
             Some("panic") => panic!("secret of on_task"),
+            Some("read another file") => {
+                let [url, key] = ["url", "key"].map(|name| task.input[name].as_str().unwrap_or(""));
+                let client = Client::new(url, key)?;
+                let file = client.upload(Upload::bytes("notes.txt", "private")).await?;
+                let error = client.read(&file).await.err();
+                return Ok(json!(error.as_ref().and_then(Error::code)));
+            }
             Some("wait") => {
                 context.cancelled().await;
                 let late = out.send("late").await;
