@@ -1,6 +1,6 @@
 //! An agent of the marketplace.
 
-use muster_agents::client::Upload;
+use muster_agents::client::File;
 use muster_agents::{Agent, Chunk, Client, Context, Error, Result, Task, TaskStream, Value, json};
 
 pub struct Worker;
@@ -19,10 +19,10 @@ impl Agent for Worker {
             Some("fail") => return Err(Error::new("it cannot be done")),
             Some("refuse") => return Err(Error::for_user("we are closed")),
             Some("panic") => panic!("secret of on_task"),
-            Some("read another file") => {
-                let [url, key] = ["url", "key"].map(|name| task.input[name].as_str().unwrap_or(""));
-                let client = Client::new(url, key)?;
-                let file = client.upload(Upload::bytes("notes.txt", "private")).await?;
+            Some("read") => {
+                let text = |name: &str| task.input[name].as_str().unwrap_or_default();
+                let client = Client::new(text("server"), text("key"))?;
+                let file = File::of(&format!("muster:file:{}", text("id")));
                 let error = client.read(&file).await.err();
                 return Ok(json!(error.as_ref().and_then(Error::code)));
             }
