@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import dataclasses
 import uuid
+from concurrent.futures import ThreadPoolExecutor
 from typing import Literal
 from unittest import mock
 
@@ -155,6 +156,27 @@ class Mistakes(HandlerTest):
             await stored.attempt(order)
             self.assertEqual("for_client" in stored.ending["error"]["details"], is_shared, stored.ending)
 
+    async def test_a_replay_tells_the_handlers_fatal_from_the_librarys(self):
+        async def sell_out(task):
+            raise Fatal("sold out")
+
+        async def misuse(task):
+            await task.step("private", None)
+
+        for work, is_shared in [(sell_out, True), (misuse, None)]:
+
+            async def order(task, work=work):
+                try:
+                    await task.step("reserve", work, task)
+                except Fatal:
+                    await self.pause(task)
+                    raise
+
+            stored = StoredTask()
+            await stored.attempt(order)
+            self.assertEqual(await stored.attempt(order), "Fatal")
+            self.assertIs(stored.ending["error"]["details"].get("for_client"), is_shared)
+
     async def test_a_client_in_a_handler_reads_only_the_tasks_files(self):
         file = f"muster:file:{uuid.uuid4()}"
         client = Client(*UNUSED_ADDRESS)
@@ -168,3 +190,24 @@ class Mistakes(HandlerTest):
             await self.task.attempt(order)
             await AsyncClient(*UNUSED_ADDRESS).file_url(file)
         self.assertEqual([call.kwargs["task_id"] for call in request.call_args_list], ["first-task", None])
+
+    async def test_a_thread_pool_reads_files_for_the_task_that_gave_it_the_work(self):
+        file = f"muster:file:{uuid.uuid4()}"
+        client = Client(*UNUSED_ADDRESS)
+
+        async def handler(_task):
+            list(pool.map(client.file_url, [file]))
+            await asyncio.get_running_loop().run_in_executor(None, client.file_url, file)
+
+        async def order(task):
+            await call_handler(Registration("job", handler, 1, None, [], None), task._attempt)
+
+        with (
+            ThreadPoolExecutor(1) as pool,
+            mock.patch.object(Api, "request", return_value={"url": "signed"}) as request,
+        ):
+            for id in ("first", "second"):
+                await StoredTask(id, capability="job").attempt(order)
+            pool.submit(client.file_url, file).result()
+        task_ids = [call.kwargs["task_id"] for call in request.call_args_list]
+        self.assertEqual(task_ids, ["first", "first", "second", "second", None])

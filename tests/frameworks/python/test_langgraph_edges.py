@@ -1,5 +1,7 @@
 """Turns that have failed, graphs that have changed, and messages that are not LangChain's objects."""
 
+import asyncio
+import contextvars
 import operator
 from contextlib import nullcontext, suppress
 from typing import Annotated, TypedDict
@@ -405,3 +407,23 @@ def test_unnamed_agents_with_other_tools_or_fields_do_not_share_a_state(bench):
     assert [codes(bench.turn(text)) for text in ("look", "look pay", "pay noting")] == [[], [], []]
     for text in ("pay", "refund_noting"):
         assert "memory='langgraph:LangGraph'" in str(bench.failure(text))
+
+
+def test_a_callback_in_the_context_of_another_tasks_node_writes_to_its_own_task(bench):
+    """A shared client's reader has the context of the node that has used the client first."""
+    contexts = []
+
+    async def connect(_state):
+        contexts.append(contextvars.copy_context())
+
+    async def handler(task):
+        async def fetch():
+            await contexts[0].run(asyncio.ensure_future, task.write("mine"))
+
+        if task.text == "connect":
+            await run(task, sequence(connect=connect).compile())
+        else:
+            await task.step("fetch", fetch)
+
+    bench.use(handler)
+    assert [bench.turn(text).text for text in ("connect", "fetch")] == ["", "mine"]

@@ -42,13 +42,14 @@ from .._replay.testimony import note_acknowledgement, note_request
 from .._rest.api import path_of
 from .._shared import stops
 from .._shared.amounts import micros_of
-from .._shared.documents import TaskRequest, TaskView, UsageReport, UsageResponse
+from .._shared.documents import TaskView, UsageReport, UsageResponse
 from .._shared.encoding import checked_name
-from .._shared.errors import Fatal, MusterError, ReplayDiverged, error_for_system_exit
+from .._shared.errors import MusterError, ReplayDiverged, error_for_system_exit, library_fatal
 from .._shared.notifier import Notifier
 from .._shared.parts import Part, WorkerPart
 from . import going_on
 from .children import ChildCreator
+from .graph_nodes import current_node
 from .keeping import Keeping
 from .outcomes import Outcomes
 from .start_order import FixedStartWindow, is_started_by_as_completed
@@ -99,20 +100,6 @@ class ExecutionContext(NamedTuple):
 
 
 current_context: ContextVar[ExecutionContext | None] = ContextVar("muster_place", default=None)
-# Receives the output of LangGraph nodes. A node runs outside the step that records it, so it has no scope.
-node_output: ContextVar[Callable[[WorkerPart], None] | None] = ContextVar("muster_node_output", default=None)
-# Returns the idempotency key of the current LangGraph node.
-node_key: ContextVar[Callable[[], str] | None] = ContextVar("muster_node_key", default=None)
-# Receives the request of each child task that a LangGraph node starts.
-node_started: ContextVar[Callable[[TaskRequest], None] | None] = ContextVar(
-    "muster_node_started", default=None
-)
-
-
-def current_step() -> Scope | None:
-    """Returns the step or the branch of a race in which the caller runs."""
-    context = current_context.get()
-    return context.scope if context and context.scope.parent else None
 
 
 class Attempt:
@@ -143,6 +130,8 @@ class Attempt:
         self.message_ids: set[str | None] = set()
         # Whether the handler has run an AI agent that reads steering messages.
         self.has_steered_agent = False
+        # Whether the handler has passed a function that checks those messages.
+        self.has_steering_check = False
         # Whether the task's end user was chosen by another owner's agent that `takes_work_from` does not list.
         self.has_untrusted_user: bool = claim.get("has_untrusted_user", False)
         # The meters to which the application has added with `task.use`, once for each call.
@@ -331,16 +320,30 @@ class Attempt:
         if scope and scope.is_aborted:
             raise asyncio.CancelledError
 
+    def own_context(self) -> ExecutionContext | None:
+        """Returns the caller's context. The context of another attempt counts as none (see attempt_vars.py)."""
+        context = current_context.get()
+        return context if context and context.attempt is self else None
+
+    def current_step(self) -> Scope | None:
+        """Returns the step or the branch of a race in which the caller runs."""
+        context = self.own_context()
+        return context.scope if context and context.scope.parent else None
+
+    def _is_in_branch(self) -> bool:
+        """Returns whether the caller runs in another asyncio task than the one that began the current scope."""
+        context = self.own_context()
+        return not (context and context.owner is asyncio.current_task())
+
     def scope(self) -> Scope:
         """Returns the scope that the caller runs in."""
-        context = current_context.get()
-        own_context = context if context and context.attempt is self else None
+        own_context = self.own_context()
         self.raise_if_ended()
         # The caller belongs to a try that was abandoned, for example after a timeout.
         if own_context and own_context.generation != own_context.scope.generation:
             raise asyncio.CancelledError
-        if node_output.get():
-            raise Fatal(
+        if current_node.get(self):
+            raise library_fatal(
                 "a graph node can only write output, and cannot call other task operations. Replace task.step() "
                 "with LangGraph's @task, and task.ask() with interrupt()"
             )
@@ -350,7 +353,7 @@ class Attempt:
         """Runs the handler, or one try of a step's function."""
         self.fixed_start_window.open()
         context = ExecutionContext(self, scope, scope.generation, asyncio.current_task())
-        if scope.parent and current_context.get():
+        if scope.parent and self.own_context():
             self.running_steps.add(context)
 
         token = current_context.set(context)
@@ -384,7 +387,7 @@ class Attempt:
         # is the case if it begins right after another operation began or ended. An effect (a charge or a
         # message) is also assumed to have a fixed start, unless it runs in a parallel branch.
         has_fixed_start = self.fixed_start_window.is_open and not is_started_by_as_completed()
-        is_in_branch = _is_in_branch()
+        is_in_branch = self._is_in_branch()
         scope = replay.enter(parent, operation, has_fixed_start or (operation.is_effect and not is_in_branch))
         scope.is_in_branch = is_in_branch
         self.fixed_start_window.open()
@@ -481,8 +484,8 @@ class Attempt:
             self.changed.notify()
 
     async def write(self, part: WorkerPart) -> None:
-        if write_to_node := node_output.get():
-            return write_to_node(part)
+        if node := current_node.get(self):
+            return node.write(part)
         outbox = self.replay.outbox
         scope = self.scope()
         await going_on.before_write(self, scope)
@@ -733,9 +736,3 @@ class Attempt:
 def _ids_of_work(task: TaskView) -> list[str]:
     """Returns the task's id, followed by the ids of the tasks that it retries, newest first."""
     return [task["id"], *reversed(task.get("earlier_task_ids", []))]
-
-
-def _is_in_branch() -> bool:
-    """Returns whether the caller runs in another asyncio task than the one that began the current scope."""
-    context = current_context.get()
-    return not (context and context.owner is asyncio.current_task())

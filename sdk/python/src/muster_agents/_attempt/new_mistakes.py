@@ -10,7 +10,7 @@ from typing import Any
 from .._replay.records import STARTED_PREFIX, Record
 from .._shared.errors import Fatal, RejectedOption
 from .._shared.option_names import check_option_names
-from .attempt import Attempt, current_context
+from .attempt import Attempt
 
 
 def _is_catching_up(attempt: Attempt) -> bool:
@@ -27,8 +27,8 @@ def _is_catching_up(attempt: Attempt) -> bool:
         )
 
     # `attempt.scope()` is not used, because it fails in a LangGraph node.
-    context = current_context.get()
-    scope = context.scope if context and context.attempt is attempt else replay.root
+    context = attempt.own_context()
+    scope = context.scope if context else replay.root
     return any(is_ahead(record) for outer in scope.path for record in replay.records.children_of(outer.key))
 
 

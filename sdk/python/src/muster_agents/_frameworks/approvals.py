@@ -6,10 +6,10 @@ staff).
 
 from collections.abc import Iterator
 from contextlib import contextmanager
-from contextvars import ContextVar
 from typing import cast
 
 from .._attempt.attempt import Attempt
+from .._attempt.attempt_vars import AttemptVar
 from .._old_records.approvers import formerly_asked_client
 from .._operations.questions import ask_for_answer_part
 from .._shared.documents import Question
@@ -18,16 +18,16 @@ from .._worker.task import Respondent
 
 # Who approves the tool calls of the current AI agent run. If a tool starts another run, that run inherits the
 # approver.
-current_approver: ContextVar[Respondent] = ContextVar("muster_approver", default="client")
+current_approver: AttemptVar[Respondent] = AttemptVar("muster_approver", default="client")
 
 
 @contextmanager
-def approving(approver: Respondent, *, was_ignored: bool) -> Iterator[None]:
+def approving(attempt: Attempt, approver: Respondent, *, was_ignored: bool) -> Iterator[None]:
     """Sets who approves tool calls during an AI agent run.
 
     `was_ignored` marks the kinds of run that _old_records/approvers.py describes.
     """
-    approver_token = current_approver.set(approver)
+    approver_token = current_approver.set(attempt, approver)
     former_token = formerly_asked_client.set(was_ignored and approver != "client")
     try:
         yield

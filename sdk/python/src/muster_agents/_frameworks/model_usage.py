@@ -15,7 +15,7 @@ from .._attempt.new_mistakes import fail_if_new
 from .._operations import meters
 from .._replay.records import FORMAT
 from .._shared.class_paths import pin_class_paths
-from .._shared.errors import Fatal
+from .._shared.errors import library_fatal
 from .._shared.options import Amount
 from .blocked_loop import run_beside_loop
 from .failures import fail_task, fatal_error
@@ -90,7 +90,7 @@ class ModelMeter:
                 # repeat the request and pay for it again.
                 await meters.count_usage(self.attempt, amounts)
                 self.attempt.fail_with(
-                    Fatal(f"the `cost` function failed for the model {model!r}: {error!r}")
+                    library_fatal(f"the `cost` function failed for the model {model!r}: {error!r}")
                 )
                 return
             if amounts["cost"] is None:
@@ -142,7 +142,9 @@ current_meter: ContextVar[ModelMeter] = ContextVar("muster_model_meter")
 @contextmanager
 def metering(attempt: Attempt, cost: Cost | None, accepts_truncated: bool | None) -> Iterator[ModelMeter]:
     """Sets the meter for a run. An option that is None has the value of the enclosing run."""
-    outer = current_meter.get(ModelMeter(attempt, None, False))
+    outer = current_meter.get(None)
+    if not outer or outer.attempt is not attempt:
+        outer = ModelMeter(attempt, None, False)
     if accepts_truncated is None:
         accepts_truncated = outer.accepts_truncated
     meter = ModelMeter(attempt, cost or outer.cost, accepts_truncated)

@@ -10,11 +10,11 @@ if the task's spending limit is used up.
 import dataclasses
 import functools
 from collections.abc import Awaitable, Callable, Mapping
-from contextvars import ContextVar
 from types import EllipsisType
 from typing import Any
 
-from .._attempt.attempt import Attempt, node_output, node_started
+from .._attempt.attempt import Attempt
+from .._attempt.graph_nodes import current_node
 from .._attempt.new_mistakes import check_options
 from .._replay.digests import digest_of_arguments
 from .._replay.results import UNDECLARED
@@ -25,7 +25,7 @@ from .._rest.submissions import task_request, turn_request
 from .._rest.targets import callee_of
 from .._shared.documents import TaskRequest
 from .._shared.encoding import checked_json
-from .._shared.errors import Fatal, MusterError
+from .._shared.errors import MusterError, library_fatal
 from .._shared.file_values import identity_of
 from .._shared.marketplace import Target
 from .._shared.options import SCHEDULE_OPTIONS, TURN_OPTIONS
@@ -37,9 +37,6 @@ from .started_children import START_ID_SUFFIX, ensure_child, recorded_child
 from .steps import Step, StepRun, idempotency_key
 
 _TITLE_CHARS_MAX = 200
-
-# Counts a request of the current LangGraph node, and returns how many equal requests the node made before it.
-node_count_request: ContextVar[Callable[[str], int] | None] = ContextVar("muster_node_requests", default=None)
 
 
 async def run_once(
@@ -55,7 +52,7 @@ async def run_once(
 ) -> Any:
     """Runs one of the library's own requests as a step, so that a replay does not repeat it."""
     # A LangGraph node cannot contain steps. It does not need them, because a finished node never runs again.
-    if node_output.get():
+    if current_node.get(attempt):
         attempt.raise_if_ended()
         return await work()
     operation = dataclasses.replace(
@@ -70,7 +67,7 @@ async def run_once(
 
 def has_step_record(attempt: Attempt, step: Step) -> bool:
     """Returns whether the caller's scope has a record of such a step."""
-    if node_output.get():
+    if current_node.get(attempt):
         return False
     return bool(attempt.replay.records.with_stem(f"{attempt.scope().key}/{step.operation('').name}"))
 
@@ -82,13 +79,13 @@ async def request_key(attempt: Attempt, *arguments: Any) -> str:
     hashed together with the request's arguments, and with the number of equal requests before it.
     """
     key = await idempotency_key(attempt)
-    count_request = node_count_request.get()
-    if not count_request or not node_output.get():
+    node = current_node.get(attempt)
+    if not node:
         return key
 
     # Do not change these keys. A node that runs again after a crash must send the same ones.
     first_key = digest([key, arguments])
-    repeats = count_request(first_key)
+    repeats = node.count_request(first_key)
     return digest([first_key, repeats]) if repeats else first_key
 
 
@@ -129,8 +126,8 @@ async def start(
     async def create() -> Object:
         request: TaskRequest = {**task, "key": await request_key(attempt, callee.key, id or identity)}
         child = await ensure_child(attempt, request)
-        if on_started := node_started.get():
-            on_started(request)
+        if node := current_node.get(attempt):
+            node.add_started_child(request)
         return {"child": child, "request": request}
 
     started = await run_once(
@@ -164,7 +161,7 @@ async def post(
             await attempt.api.request("POST", f"{_task_path(attempt)}/turns", body, conversation=conversation)
         except MusterError as error:
             if _lacks_conversation(error):
-                raise Fatal(
+                raise library_fatal(
                     "this task is not part of a conversation: pass `conversation` to specify where to post"
                 ) from error
             # A mismatch means that an earlier attempt posted different content under this key, and then
@@ -172,7 +169,7 @@ async def post(
             if error.code != "idempotency_mismatch" or options.get("key"):
                 raise
 
-    with exempt_from_budget():
+    with exempt_from_budget(attempt):
         await run_once(attempt, Step("post an instruction"), send, *arguments)
 
 
@@ -186,9 +183,9 @@ async def set_title(attempt: Attempt, raw_title: str) -> None:
             if not _lacks_conversation(error):
                 raise
             advice = "pass `conversation` when you submit this task or its root task"
-            raise Fatal(f"this task is not part of a conversation: {advice}") from error
+            raise library_fatal(f"this task is not part of a conversation: {advice}") from error
 
-    with exempt_from_budget():
+    with exempt_from_budget(attempt):
         await run_once(attempt, Step("set the title", reverses_nothing=True), patch, title)
 
 
@@ -201,7 +198,7 @@ async def schedule(
     options: Mapping[str, Any],
 ) -> Object:
     if "user" in options:
-        raise Fatal(
+        raise library_fatal(
             "task.schedule() does not accept `user`, because the schedule always belongs to the task's "
             "end user"
         )

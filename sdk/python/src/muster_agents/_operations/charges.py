@@ -52,5 +52,5 @@ async def charge(attempt: Attempt, amount: Amount) -> None:
     run = _Charge(attempt, micros)
     # Keep the amount out of the key by which a replay finds this charge's record. If the key included the
     # amount, a replay that computes a different amount would find no record, and would charge again.
-    with refusals_as_fatal(), exempt_from_budget():
+    with refusals_as_fatal(), exempt_from_budget(attempt):
         await run.run(Operation("charge", "step", run.step.name, str(micros), "step", is_effect=True))

@@ -2,7 +2,7 @@
 
 from weakref import WeakSet
 
-from .._attempt.attempt import Attempt, current_context, log
+from .._attempt.attempt import Attempt, log
 
 _attempts_with_late_step: WeakSet[Attempt] = WeakSet()
 
@@ -12,7 +12,7 @@ def log_if_step_is_too_late(attempt: Attempt, name: str) -> None:
     if attempt.stop.reason not in ("cancelled", "deadline") or attempt in _attempts_with_late_step:
         return
     # A nested step only continues the work of the step around it.
-    if (context := current_context.get()) and context.scope.parent:
+    if attempt.current_step():
         return
 
     _attempts_with_late_step.add(attempt)

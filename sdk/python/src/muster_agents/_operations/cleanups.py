@@ -14,7 +14,7 @@ from .._rest.api import path_of
 from .._rest.submissions import task_request
 from .._shared.class_paths import pin_class_paths
 from .._shared.encoding import checked_depth, checked_json
-from .._shared.errors import Fatal, refusals_as_fatal
+from .._shared.errors import library_fatal, refusals_as_fatal
 from .._shared.threads import block_on
 from .._shared.values import Object, digest
 from .._typed.task_type import Typed, encode_input, resolve
@@ -81,7 +81,7 @@ def outcome_of(attempt: Attempt) -> TaskOutcome | None:
 
 async def defer(attempt: Attempt, target: "str | Typed", raw_input: Any, when: CleanupCondition) -> Cleanup:
     if when not in get_args(CleanupCondition):
-        raise Fatal(f'`when` must be "always" or "unsuccessful", not {when!r}')
+        raise library_fatal(f'`when` must be "always" or "unsuccessful", not {when!r}')
 
     capability, task_type = resolve(target)
     encoded = (
@@ -132,7 +132,7 @@ async def _request_in_step(
         if scope.parent and scope.parent.parent and needs_repeat(scope.parent, id) and not attempt.is_check:
             await send(scope.key)
 
-    with refusals_as_fatal(), exempt_from_budget():
+    with refusals_as_fatal(), exempt_from_budget(attempt):
         return await run_once(
             attempt,
             step,

@@ -7,17 +7,17 @@ interchangeable if their arguments are equal.
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from contextvars import ContextVar
 from typing import Any, TypeVar, cast
 
-from .._attempt.attempt import Attempt, node_output
+from .._attempt.attempt import Attempt
+from .._attempt.graph_nodes import Send, current_node
 from .._replay.digests import digest_of_arguments
 from .._replay.earlier_ids import with_earlier_ids
 from .._rest import agents, realtime
 from .._rest.targets import agent_name
 from .._shared.channels import Peer
 from .._shared.encoding import checked_json, checked_str
-from .._shared.errors import MusterError, RetryLater, refusals_as_fatal
+from .._shared.errors import MusterError, RetryLater, as_library_error, refusals_as_fatal
 from .._shared.marketplace import AgentFilter, AgentTarget, DiscoveredAgent
 from .._shared.values import digest
 from .background import request_key, run_once
@@ -27,12 +27,6 @@ from .steps import Step
 T = TypeVar("T")
 
 _TIMEOUT_MS_MIN = 1_000
-
-Send = Callable[[], Awaitable[object]]
-# Sends a LangGraph node's message, given its recipient and key, unless an earlier run of the node has sent it.
-node_send: ContextVar[Callable[[str, str, Send], Awaitable[None]] | None] = ContextVar(
-    "muster_node_send", default=None
-)
 
 
 def _earlier_digests(attempt: Attempt, arguments: tuple[Any, ...]) -> tuple[str, ...]:
@@ -68,14 +62,14 @@ async def request_once(
                 if wait_ms := _wait_at_limit_ms(error):
                     state = attempt.scope().state
                     state["waited_ms"] = state.get("waited_ms", 0) + wait_ms
-                    raise RetryLater(wait_ms / 1000, str(error)) from error
+                    raise as_library_error(RetryLater(wait_ms / 1000, str(error))) from error
                 raise
         raise asyncio.CancelledError
 
     earlier_digests = _earlier_digests(attempt, arguments) if is_effect else ()
     # If the server rejects the request, the task is not tried again. The step runs even if the task's
     # spending limit is used up.
-    with refusals_as_fatal(), exempt_from_budget():
+    with refusals_as_fatal(), exempt_from_budget(attempt):
         result = await run_once(
             attempt, step, request, digest(arguments), is_effect=is_effect, earlier_digests=earlier_digests
         )
@@ -99,11 +93,11 @@ async def send(attempt: Attempt, agent: AgentTarget, type: str, payload: Any) ->
     return await request_once(attempt, Step(f"send {type} to {recipient}"), post, *message, is_effect=True)
 
 
-async def _send_message(recipient: str, key: str, send: Send) -> None:
+async def _send_message(attempt: Attempt, recipient: str, key: str, send: Send) -> None:
     # Inside a LangGraph node, the request is not a step, so no record keeps it from being repeated.
-    send_once = node_send.get() if node_output.get() else None
+    node = current_node.get(attempt)
     try:
-        await (send_once(recipient, key, send) if send_once else send())
+        await (node.send_once(recipient, key, send) if node else send())
     except MusterError as error:
         # A mismatch means that an interrupted try has sent the message, and that the data has changed since.
         if error.code != "idempotency_mismatch":
@@ -116,7 +110,7 @@ async def publish(attempt: Attempt, channel: str, raw_data: Any) -> None:
 
     async def post() -> None:
         key = await request_key(attempt, channel, data)
-        await _send_message(name, key, lambda: realtime.publish(attempt.api, channel, data, key))
+        await _send_message(attempt, name, key, lambda: realtime.publish(attempt.api, channel, data, key))
 
     await request_once(attempt, Step(name), post, data, is_effect=True)
 
@@ -128,7 +122,10 @@ async def send_to_peer(attempt: Attempt, peer: str, raw_data: Any) -> None:
     async def post() -> None:
         key = await request_key(attempt, peer, data)
         await _send_message(
-            name, key, lambda: realtime.send_to_peer(attempt.api, peer, data, key, attempt.task["id"])
+            attempt,
+            name,
+            key,
+            lambda: realtime.send_to_peer(attempt.api, peer, data, key, attempt.task["id"]),
         )
 
     await request_once(attempt, Step(name), post, data, is_effect=True)

@@ -15,12 +15,11 @@ import uuid
 from collections import Counter
 from collections.abc import Awaitable, Iterator, Mapping
 from contextlib import contextmanager
-from contextvars import ContextVar
 from weakref import WeakSet
 
 from .._attempt.attempt import Attempt
+from .._attempt.attempt_vars import AttemptVar
 from .._replay.scope import Scope, UsageReports, Wait
-from .._shared.context_vars import set_within
 from .._shared.documents import UsageReport
 from .._shared.errors import Fatal, MusterError
 from .._shared.options import Amount
@@ -35,16 +34,16 @@ _POLL_MS = 5_000
 
 # True for the library's steps that only record or deliver other work. A budget does not stop these steps,
 # because that would lose work that is already paid for.
-is_budget_exempt: ContextVar[bool] = ContextVar("muster_only_records", default=False)
+is_budget_exempt = AttemptVar("muster_only_records", default=False)
 
 
 @contextmanager
-def exempt_from_budget() -> Iterator[None]:
+def exempt_from_budget(attempt: Attempt) -> Iterator[None]:
     """Lets the library's own steps begin even if a budget is spent.
 
     Do not use this for a step that runs the application's code.
     """
-    with set_within(is_budget_exempt, True):
+    with is_budget_exempt.within(attempt, True):
         yield
 
 
@@ -120,7 +119,7 @@ async def acquire_mid_step(attempt: Attempt, amounts: Mapping[str, Amount | None
 
 async def check_budget(attempt: Attempt, scope: Scope) -> None:
     """Waits until the budgets allow new work to begin."""
-    if attempt.checks_budget and not is_budget_exempt.get():
+    if attempt.checks_budget and not is_budget_exempt.get(attempt):
         await wait_for_budget(attempt, scope)
 
 

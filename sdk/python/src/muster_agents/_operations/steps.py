@@ -17,19 +17,20 @@ from dataclasses import KW_ONLY, FrozenInstanceError, dataclass, field
 from typing import Any
 
 from .._attempt import going_on
-from .._attempt.attempt import Attempt, node_key
+from .._attempt.attempt import Attempt
+from .._attempt.graph_nodes import current_node
 from .._attempt.unstopped_steps import await_earlier_try
 from .._old_records.errors import restore_old_error
 from .._replay.digests import digest_of_arguments
 from .._replay.race_order import Backoff
-from .._replay.record_matching import PARTIAL_PREFIX
+from .._replay.record_matching import PARTIAL_PREFIX, changed_effect_error
 from .._replay.records import FORMAT, Record, RecordChanges, RecordState, is_finished, state_of
 from .._replay.results import DeclaredType, decode_result, encode_result
 from .._replay.scope import Operation, Scope, Wait
 from .._replay.thrown import restore_error, store_error
 from .._shared.class_paths import pin_class_paths
 from .._shared.encoding import OMITTED_IF_NONE
-from .._shared.errors import Fatal, ReplayDiverged, Retry, RetryLater, TimedOut, describe_error
+from .._shared.errors import Fatal, ReplayDiverged, Retry, RetryLater, TimedOut, describe_error, library_fatal
 from .._shared.option_names import checks_option_names
 from .._shared.values import Duration, milliseconds
 from .._typed.task_type import Typed, resolve
@@ -110,7 +111,9 @@ class Step:
             # Otherwise a misspelling would be noticed only when the step fails.
             milliseconds(self.backoff)
         if (self.retries or 0) < 0 or (self.timeout is not None and not milliseconds(self.timeout)):
-            raise Fatal(f"step {self.name!r}: `retries` must be 0 or more, and `timeout` must be positive")
+            raise library_fatal(
+                f"step {self.name!r}: `retries` must be 0 or more, and `timeout` must be positive"
+            )
 
     def operation(self, digest: str) -> Operation:
         """:meta private:"""
@@ -166,7 +169,7 @@ class StepRun:
                 await continue_children_in(attempt, scope)
             if is_finished(record):
                 if self._has_changed_input(operation, record):
-                    attempt.warn("step_input_changed", record["name"])
+                    self._report_changed_input(operation, record)
                 return await self._replay_outcome(scope, record)
 
             encoded = await self._run_with_retries(scope, record)
@@ -176,6 +179,14 @@ class StepRun:
             if self.step.undo is not None:
                 attempt.stop_reports.forget_result(scope.key)
             return decode_result(encoded, self.declared)
+
+    def _report_changed_input(self, operation: Operation, record: Record) -> None:
+        """Ends the attempt if a charge or a message would be lost. Records of an old format allowed the change."""
+        attempt = self.attempt
+        if operation.is_effect and attempt.replay.records.format_of(record["key"]) >= 2:
+            attempt.fail_with(changed_effect_error(record["name"]))
+            attempt.raise_if_ended()
+        attempt.warn("step_input_changed", record["name"])
 
     def _has_changed_input(self, operation: Operation, record: Record) -> bool:
         """Returns whether a step without an id got the record of other arguments, because of its position."""
@@ -445,11 +456,11 @@ async def idempotency_key(attempt: Attempt) -> str:
     The key is stored before it is returned, so the step gets the same key after a crash.
     """
     # A LangGraph node is not a step, and supplies its own key.
-    if key_of_node := node_key.get():
-        return key_of_node()
+    if node := current_node.get(attempt):
+        return node.idempotency_key()
     scope = attempt.scope()
     if not scope.parent:
-        raise Fatal("task.idempotency_key() can only be called inside a step")
+        raise library_fatal("task.idempotency_key() can only be called inside a step")
     scope.has_taken_key = True
     return await _stored_key(attempt, scope)
 

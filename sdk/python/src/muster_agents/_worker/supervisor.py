@@ -28,6 +28,7 @@ from .._shared.encoding import checked_json
 from .._shared.errors import Fatal, MusterError, Retry, RetryLater, TimedOut, describe_error, describe_failure
 from .._shared.stops import is_mismatch
 from .logging import capture_logging
+from .thread_pools import pass_task_id_to_thread_pools
 
 # How long a waiting task keeps its slot, because a quick answer then saves a replay.
 _LINGER_MS = 2_000
@@ -61,6 +62,7 @@ async def supervise(
 ) -> None:
     """`begin` waits until the handler may begin, and then sets `has_started` in the attempt's `stop`."""
     capture_logging()
+    pass_task_id_to_thread_pools()
     try:
         await attempt.load()
     except MusterError as error:

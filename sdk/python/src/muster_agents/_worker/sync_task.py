@@ -16,7 +16,7 @@ from queue import SimpleQueue
 from types import EllipsisType
 from typing import TYPE_CHECKING, Any, overload
 
-from .._attempt.attempt import Attempt, current_step
+from .._attempt.attempt import Attempt
 from .._messages.history import History
 from .._operations.calls import MapResult
 from .._operations.cleanups import CleanupCondition, SyncCleanup
@@ -27,7 +27,7 @@ from .._rest.attachments import HistoryFiles
 from .._rest.transfers import Destination
 from .._rest.uploads import FileData
 from .._shared.channels import Peer
-from .._shared.errors import Fatal
+from .._shared.errors import library_fatal
 from .._shared.file_values import FileLike, StoredFile, TaskFile
 from .._shared.marketplace import AgentFilter, AgentTarget, Deal, DiscoveredAgent, Dispute, Refund, Target
 from .._shared.option_names import checks_option_names
@@ -61,7 +61,7 @@ class SyncTask(TaskFields):
     def _loop(self) -> asyncio.AbstractEventLoop:
         if os.getpid() != self._pid:
             # Nothing runs the loop in a forked process, so the call would wait forever.
-            raise Fatal(
+            raise library_fatal(
                 "a child process cannot use the task object: return the process's result to the "
                 "handler, and call the task's methods there"
             )
@@ -120,7 +120,7 @@ class SyncTask(TaskFields):
 
         async def request(call: Callable[[], T]) -> T:
             result: Future[T] = Future()
-            leave = self._attempt.stop.enter_thread(current_step())
+            leave = self._attempt.stop.enter_thread(self._attempt.current_step())
             result.add_done_callback(lambda _: leave())
             tries.put(functools.partial(contextvars.copy_context().run, run_into_future, result, call))
             return await asyncio.wrap_future(result)

@@ -14,7 +14,7 @@ from contextlib import suppress
 from types import EllipsisType
 from typing import TYPE_CHECKING, Any, Literal, ParamSpec, TypeVar, cast, overload
 
-from .._attempt.attempt import Attempt, current_context, current_step
+from .._attempt.attempt import Attempt
 from .._attempt.new_mistakes import fail_if_new
 from .._messages.history import History
 from .._operations import (
@@ -51,7 +51,7 @@ from .._rest.uploads import FileData
 from .._shared.channels import Peer
 from .._shared.documents import Question
 from .._shared.encoding import checked_depth, checked_json, checked_str
-from .._shared.errors import Fatal
+from .._shared.errors import Fatal, library_fatal
 from .._shared.file_values import FileLike, StoredFile, TaskFile
 from .._shared.marketplace import AgentFilter, AgentTarget, Deal, DiscoveredAgent, Dispute, Refund, Target
 from .._shared.option_names import checks_option_names, inapplicable_option, keywords_of
@@ -488,7 +488,7 @@ class Task(TaskFields):
             if not branches or not all(
                 inspect.iscoroutine(work) or callable(work) for work in branches.values()
             ):
-                raise Fatal(
+                raise library_fatal(
                     "task.race() needs named coroutines or functions, as in task.race(answer=task.ask(…), …)"
                 )
             works = {
@@ -665,7 +665,7 @@ class Task(TaskFields):
         that maximum.
 
         The amount must be the same in every replay. If it depends on something that changes, such as an exchange rate,
-        compute the amount inside `task.step`. A replay with a different amount causes the warning `step_input_changed`.
+        compute the amount inside `task.step`. A replay with a different amount does not match, and goes no further.
 
         If the same agent both submitted and runs the task, `charge` transfers no money.
 
@@ -681,7 +681,7 @@ class Task(TaskFields):
 
 async def _call_sync_or_async(attempt: Attempt, call: Callable[[], Any]) -> Any:
     is_async = inspect.iscoroutinefunction(call)
-    result = call() if is_async else await attempt.stop.in_thread(call, current_step())
+    result = call() if is_async else await attempt.stop.in_thread(call, attempt.current_step())
     return await result if inspect.isawaitable(result) else result
 
 
@@ -702,7 +702,9 @@ async def run_step(
     if not callable(function):
         # Do not reword this message. A handler may pass it to a step or a call, and a replay with different
         # text would not match that record.
-        raise Fatal(f"step {step.name!r} needs a function and its arguments, not the result of calling it")
+        raise library_fatal(
+            f"step {step.name!r} needs a function and its arguments, not the result of calling it"
+        )
 
     if "undo" in kwargs and "undo" not in keywords_of(function):
         reason = "it would be passed to the step's function, unlike `Step(name, undo=...)`"
@@ -734,7 +736,7 @@ async def run_step(
         call = _keeping_result(attempt, call, declared)
     # Only the library's own steps are exempt from budgets, so the exemption tells them apart from the
     # application's steps. The library's steps also skip the middleware, and may run during a shutdown.
-    is_from_application = not meters.is_budget_exempt.get()
+    is_from_application = not meters.is_budget_exempt.get(attempt)
 
     def work() -> Awaitable[Any]:
         if attempt.middleware and is_from_application:
@@ -763,7 +765,7 @@ def _keeping_result(
             return await_and_keep(lambda: result)
         # A result that cannot be encoded fails the step later.
         with suppress(Fatal):
-            if context := current_context.get():
+            if context := attempt.own_context():
                 attempt.stop_reports.keep_result(
                     context.scope.key, encode_result("a result", result, declared)
                 )
@@ -781,7 +783,7 @@ def _keeping_result(
 def _checked_part(raw_part: object) -> WorkerPart:
     part = checked_json("a part", raw_part)
     if not isinstance(part, dict) or not isinstance(part.get("type"), str) or part["type"] == "step":
-        raise Fatal(
+        raise library_fatal(
             "a part must be a dict with a `type` key. The type must not be 'step', which is reserved for "
             "task.step()"
         )
@@ -799,5 +801,5 @@ async def write_withheld(task: Task, text: str) -> None:
     outside a step. The text is therefore written in a step of its own.
     """
     if text:
-        with meters.exempt_from_budget():
+        with meters.exempt_from_budget(task._attempt):
             await task.step("answer", task.write, text)

@@ -21,7 +21,7 @@ from langgraph.pregel import Pregel
 from langgraph.pregel.main import _coerce_context
 from langgraph.types import Command, StateSnapshot
 
-from .._attempt.attempt import node_output
+from .._attempt.graph_nodes import current_node
 from .._attempt.new_mistakes import check_options, fail_if_new
 from .._frameworks.approvals import approving, current_approver
 from .._frameworks.failures import fatal_error
@@ -29,7 +29,7 @@ from .._frameworks.memories import reject_nested_memory
 from .._frameworks.model_usage import Cost, ModelUsage, metering
 from .._old_records.langgraph import asked_client
 from .._operations.meters import exempt_from_budget
-from .._shared.errors import Fatal
+from .._shared.errors import library_fatal
 from .._shared.option_names import inapplicable_option, keywords_of
 from .._shared.values import Object
 from .._worker.task import Respondent, Task, write_withheld
@@ -91,12 +91,14 @@ async def run(
     config = config or {}
     _refuse_unsupported(graph, input, config, options)
     if approver and to and approver != to:
-        raise Fatal("`approver` and `to` are two names for the same option of run(). Pass only one of them")
+        raise library_fatal(
+            "`approver` and `to` are two names for the same option of run(). Pass only one of them"
+        )
 
-    chosen_approver = approver or to or current_approver.get()
+    chosen_approver = approver or to or current_approver.get(task._attempt)
     known_options = keywords_of(run) | keywords_of(Pregel.astream) | _UNLISTED_OPTIONS
     # The caller is a node of another graph.
-    if node_output.get():
+    if current_node.get(task._attempt):
         # A node that resumes has passed this call before, although no record shows that.
         if not ensure_config().get("configurable", {}).get("__pregel_resuming"):
             check_options(task._attempt, "run()", options, known_options)
@@ -107,7 +109,10 @@ async def run(
                     task._attempt, inapplicable_option("stream" if approvals else "approvals", reason)
                 )
 
-        with metering(task._attempt, cost, accept_truncated), approving(chosen_approver, was_ignored=False):
+        with (
+            metering(task._attempt, cost, accept_truncated),
+            approving(task._attempt, chosen_approver, was_ignored=False),
+        ):
             return await _run_as_subgraph(task, graph, input, config, options)
 
     check_options(task._attempt, "run()", options, known_options)
@@ -140,7 +145,10 @@ async def run(
 
     token = _graph_approver.set(chosen_approver)
     try:
-        with metering(task._attempt, cost, accept_truncated), approving(chosen_approver, was_ignored=not to):
+        with (
+            metering(task._attempt, cost, accept_truncated),
+            approving(task._attempt, chosen_approver, was_ignored=not to),
+        ):
             result, state = await _run_to_end(graph_run, ... if input is None else input, questions)
     except Exception as error:
         await graph_run.memory.release_after_error(error)
@@ -168,9 +176,9 @@ async def _run_as_subgraph(
     try:
         return await graph.ainvoke(graph_input, config, **options)
     except GraphInterrupt:
-        approver, outer_approver = current_approver.get(), _graph_approver.get()
+        approver, outer_approver = current_approver.get(task._attempt), _graph_approver.get()
         if approver not in ("client", outer_approver):
-            raise Fatal(
+            raise library_fatal(
                 f"a subgraph has a question for the {approver}, but the outer graph would send it to the "
                 f'{outer_approver}. Pass approver="{approver}" when you run the outer graph'
             ) from None
@@ -186,7 +194,7 @@ async def _write_withheld_answer(task: Task, view: View, result: Any) -> None:
 
     await write_withheld(task, text)
     if parts:
-        with exempt_from_budget():
+        with exempt_from_budget(task._attempt):
             await task.step("answer parts", write_parts)
 
 
@@ -203,7 +211,7 @@ async def _write_held_answers(run: GraphRun) -> None:
         for part in held.parts:
             await run.task.part(part)
 
-    with exempt_from_budget():
+    with exempt_from_budget(run.task._attempt):
         await run.task.step("held answers", write, run.id, held.keys)
 
 
@@ -213,29 +221,29 @@ def _configurable(graph: Graph, config: RunnableConfig) -> Object:
 
 def _refuse_unsupported(graph: Graph, input: Any, config: RunnableConfig, options: Object) -> None:
     if not isinstance(graph, Pregel):
-        raise Fatal(f"run() needs a compiled graph or an entrypoint, not a {type(graph).__name__}")
+        raise library_fatal(f"run() needs a compiled graph or an entrypoint, not a {type(graph).__name__}")
 
     if names := [name for name in _RESERVED_OPTIONS if name in options]:
-        raise Fatal(
+        raise library_fatal(
             f"run() does not accept {names[0]}, because run() controls how the graph is streamed: remove that "
             "option"
         )
 
     if options.get("steering"):
-        raise Fatal(
+        raise library_fatal(
             "run() has no `steering` option for graphs. To receive steering messages, add "
             "`muster_agents.langgraph.steering` to your graph as a node that runs before the model. With "
             "`create_agent`, pass `middleware=[before_model(steering)]` instead"
         )
 
     if names := [name for name in _TIME_TRAVEL_KEYS if _configurable(graph, config).get(name)]:
-        raise Fatal(
+        raise library_fatal(
             f"run() does not accept {names[0]} in the config, because Muster manages the graph's checkpoints. To "
             "return to an earlier state, regenerate a turn or retry a task"
         )
 
     if isinstance(input, Command) and input.resume is not None:
-        raise Fatal(
+        raise library_fatal(
             "run() does not accept Command(resume=…). Each interrupt becomes a question of the task, so "
             "answer that question to resume the graph"
         )

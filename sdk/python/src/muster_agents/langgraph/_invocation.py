@@ -25,14 +25,12 @@ from langgraph.config import get_config
 from langgraph.pregel._loop import PregelLoop
 from langgraph.types import Command
 
-from .._attempt.attempt import node_key, node_output, node_started
+from .._attempt.graph_nodes import NodeCalls, Send, current_node
 from .._frameworks.failures import fail_task, fatal_error
 from .._old_records.langgraph import load_tables
-from .._operations.background import node_count_request
-from .._operations.messaging import Send, node_send
 from .._operations.meters import is_budget_exempt
 from .._operations.steps import Step
-from .._shared.errors import Fatal, ReplayDiverged, RetryLater
+from .._shared.errors import ReplayDiverged, RetryLater, as_library_error, library_fatal
 from .._shared.notifier import Notifier
 from .._shared.values import Object, digest
 from .._worker.task import Task
@@ -100,7 +98,7 @@ class Invocation:
         run = self._run
         has_old_records = run.task._attempt.replay.records.oldest_format == 0
         # Each node checks the budget before it begins, so the steps that record the nodes skip that check.
-        token = is_budget_exempt.set(True)
+        token = is_budget_exempt.set(run.task._attempt, True)
 
         try:
             while True:
@@ -219,10 +217,12 @@ class Invocation:
             result = self._step_result(recorded)
             if needs_correction:
                 state["corrected"] = json.dumps([recorded.output.parts, result])
-                raise RetryLater(
-                    0,
-                    "the graph has discarded a reply that clients have already received. The task restarts its "
-                    "stream to remove that reply",
+                raise as_library_error(
+                    RetryLater(
+                        0,
+                        "the graph has discarded a reply that clients have already received. The task restarts its "
+                        "stream to remove that reply",
+                    )
                 )
 
         if started := [request for row in result.get("rows", ()) for request in row.pop("started", ())]:
@@ -303,12 +303,15 @@ class Invocation:
     async def _run_graph(self, journal: Journal, callbacks: Callbacks) -> None:
         # A node can use the task to write output, read steering messages, get an idempotency key, start a child
         # or send a message. Route those calls to this invocation.
-        node_output.set(lambda part: journal.write(_calling_node(), part))
+        calls = NodeCalls(
+            write=lambda part: journal.write(_calling_node(), part),
+            idempotency_key=_idempotency_key,
+            count_request=lambda request: journal.count_request(_calling_node(), request),
+            send_once=functools.partial(self._send_message, journal),
+            add_started_child=lambda request: journal.add_started_child(_calling_node(), request),
+        )
+        current_node.set(self._run.task._attempt, calls)
         node_steering.set(lambda: self._run.inbox.take(_calling_node()))
-        node_key.set(_idempotency_key)
-        node_count_request.set(lambda request: journal.count_request(_calling_node(), request))
-        node_send.set(functools.partial(self._send_message, journal))
-        node_started.set(lambda request: journal.add_started_child(_calling_node(), request))
 
         try:
             journal.stop(self._run.saver.values.store(await self._stream_graph(callbacks)))
@@ -384,7 +387,7 @@ def _idempotency_key() -> str:
     """
     if id := _calling_node():
         return id
-    raise Fatal("in a graph, idempotency_key() can only be called inside a node or a @task")
+    raise library_fatal("in a graph, idempotency_key() can only be called inside a node or a @task")
 
 
 def _with_callbacks(config: RunnableConfig, handlers: list[Any]) -> RunnableConfig:

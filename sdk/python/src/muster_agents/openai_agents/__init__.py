@@ -109,7 +109,7 @@ async def run(
     if steps.began_in_checkpoint or steps.is_inside_step:
         memory = None
 
-    chosen_approver = approver or current_approver.get()
+    chosen_approver = approver or current_approver.get(task._attempt)
     recorder = Recorder(
         steps, chosen_approver, config, is_hidden=is_inside_guardrail(steps), steering=steering
     )
@@ -117,7 +117,7 @@ async def run(
         with (
             using_memory(task._attempt, memory, has_own_input=input is not None),
             metering(task._attempt, cost, accept_truncated),
-            approving(chosen_approver, was_ignored=not approver),
+            approving(task._attempt, chosen_approver, was_ignored=not approver),
         ):
             return await _run_with_memory(
                 recorder, agent, input, Memory(task, memory, agent), use_last_agent, options

@@ -15,7 +15,7 @@ from .._operations.background import run_once
 from .._operations.meters import exempt_from_budget
 from .._operations.steps import Step
 from .._shared.context_vars import set_within
-from .._shared.errors import Fatal
+from .._shared.errors import library_fatal
 from ._unsupported import STORE_OPTIONS
 
 ONE_STEP_OPTIONS = ", ".join(("on_stream", *STORE_OPTIONS))
@@ -43,7 +43,7 @@ def as_one_step(attempt: Attempt, agent_name: str) -> Iterator[None]:
             "again. If that is safe, retry the task from the start. To let a sub-agent continue where it "
             f"stopped, remove these options from as_tool(): {ONE_STEP_OPTIONS}"
         )
-        fail_task(attempt, Fatal(message))
+        fail_task(attempt, library_fatal(message))
 
     with set_within(_current_run, _OneStepRun(attempt)):
         yield
@@ -59,5 +59,5 @@ async def note_finished_tool() -> None:
         return None
 
     run.has_finished_tool = True
-    with exempt_from_budget():
+    with exempt_from_budget(run.attempt):
         await run_once(run.attempt, Step(_STEP_NAME, reverses_nothing=True), do_nothing)

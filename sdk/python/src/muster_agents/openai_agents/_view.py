@@ -115,7 +115,7 @@ class View:
             if not self.has_handled_error:
                 parts += self.withheld_parts
             # The answer is already paid for, so write it even if the task's spending limit is used up.
-            with exempt_from_budget():
+            with exempt_from_budget(self._steps.task._attempt):
                 await self._steps.run("answer", lambda: self._show_all(parts))
 
     async def _show_all(self, parts: Iterable[WorkerPart]) -> None:

@@ -10,7 +10,6 @@ from ._requirements import FRAMEWORK as _FRAMEWORK  # noqa: F401
 
 # isort: split
 from collections.abc import Callable, Sequence
-from contextvars import ContextVar
 from types import EllipsisType
 from typing import Any, TypeVar
 
@@ -29,6 +28,7 @@ from pydantic_ai.exceptions import (
     UserError,
 )
 
+from .._attempt.attempt_vars import AttemptVar
 from .._attempt.new_mistakes import check_options, fail_if_new
 from .._frameworks.approvals import approving, current_approver
 from .._frameworks.memories import SavedMemory, reject_nested_memory, using_memory
@@ -37,7 +37,7 @@ from .._frameworks.provider_errors import decide_retry
 from .._frameworks.state_files import StateFiles
 from .._frameworks.steering import SteeringOption
 from .._frameworks.uncounted_runs import watching_uncounted_runs
-from .._shared.errors import Fatal, make_fatal
+from .._shared.errors import library_fatal, make_fatal
 from .._shared.option_names import inapplicable_option, keywords_of
 from .._shared.values import Object
 from .._worker.task import Respondent, Task
@@ -71,7 +71,7 @@ _FATAL_ERRORS = (
 )
 
 # Whether the caller is a hook or a tool of another run.
-_is_in_run: ContextVar[bool] = ContextVar("muster_pydantic_ai_run", default=False)
+_is_in_run = AttemptVar("muster_pydantic_ai_run", default=False)
 
 
 async def run(
@@ -107,7 +107,7 @@ async def run(
     To check each message first, pass a function as `steering`. It gets the text, and raises an error to refuse it.
     """
     if "conversation" in options:
-        raise Fatal(
+        raise library_fatal(
             "run() does not accept `conversation`, because Muster stores the messages for you. Remove the "
             "option. If you want to supply your own history, pass `message_history` instead"
         )
@@ -119,7 +119,7 @@ async def run(
         options = {"message_history": None, **options, "user_prompt": prompt}
     has_own_input = "message_history" in options
     # The run is nested if it begins inside another run or inside a step.
-    is_nested = _is_in_run.get() or task._attempt.scope() is not task._attempt.replay.root
+    is_nested = _is_in_run.get(task._attempt) or task._attempt.scope() is not task._attempt.replay.root
     is_named = isinstance(memory, str)
     if is_named and has_own_history:
         reason = "`message_history` replaces the saved messages"
@@ -165,6 +165,7 @@ async def _run_recorded(
     # or the agent would be named after this function's parameter.
     options = {"deps": task, "infer_name": False, **options}
     options["capabilities"] = list(options.get("capabilities") or ())
+    task._attempt.has_steering_check |= callable(steering)
     files = new_state_files(task)
     saved_memory = None if memory is None else SavedMemory(task, memory)
     if not has_own_input:
@@ -178,7 +179,7 @@ async def _run_recorded(
     identity = [agent.name, None if has_own_input else memory, options.get("user_prompt")]
     steps = Steps(task, identity, options.get("timeout"))
     view = View(steps, agent, options.get("output_type"), is_private=is_nested and has_own_input)
-    chosen_approver = approver or current_approver.get()
+    chosen_approver = approver or current_approver.get(task._attempt)
     options["capabilities"] += [
         RecordRun(steps),
         RecordModel(steps, view),
@@ -188,13 +189,13 @@ async def _run_recorded(
         *([Steering(steps, steering)] if steering else []),
     ]
 
-    token = _is_in_run.set(True)
+    token = _is_in_run.set(task._attempt, True)
     try:
         with (
             # Count the run's model usage, and set who approves its tool calls. If a tool has started this
             # run, `counted_by_steps` keeps that tool from counting the same usage again.
             metering(task._attempt, cost, accept_truncated) as meter,
-            approving(chosen_approver, was_ignored=not approver),
+            approving(task._attempt, chosen_approver, was_ignored=not approver),
             counted_by_steps(options) as run_options,
             rejecting_direct_runs(task._attempt.scope()),
         ):

@@ -171,7 +171,7 @@ class View:
             text = to_json(output, serialize_unknown=True, bytes_mode="base64").decode()
         else:
             text = self._withheld_text
-        with exempt_from_budget():
+        with exempt_from_budget(self._steps.task._attempt):
             await self._steps.run("answer", lambda: self._write_content(text, self._withheld_parts))
 
     async def _write_content(self, text: str, parts: list[WorkerPart]) -> None:

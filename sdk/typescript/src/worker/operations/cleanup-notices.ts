@@ -8,7 +8,9 @@ const attemptsWithLateStep = new WeakSet<Attempt>();
 export function logIfStepIsTooLate(attempt: Attempt, name: string): void {
   const hasTaskEnded = attempt.stopReason === "cancelled" || attempt.stopReason === "deadline";
   // A nested step only continues the work of the step around it.
-  if (!hasTaskEnded || attemptsWithLateStep.has(attempt) || currentContext.getStore()?.scope.parent) return;
+  const context = currentContext.getStore();
+  const isNested = context?.attempt === attempt && context.scope.parent;
+  if (!hasTaskEnded || attemptsWithLateStep.has(attempt) || isNested) return;
 
   attemptsWithLateStep.add(attempt);
   warn(

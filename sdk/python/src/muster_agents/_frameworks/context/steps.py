@@ -6,12 +6,12 @@ import sys
 import types
 from collections.abc import Awaitable, Callable, Coroutine, Generator
 from contextlib import ExitStack, suppress
-from contextvars import ContextVar
 from dataclasses import dataclass, field
 from typing import Any, TypeVar
 from weakref import WeakKeyDictionary
 
 from ..._attempt.attempt import Attempt
+from ..._attempt.attempt_vars import AttemptVar
 from ..._replay.records import is_finished, state_of
 from ..._replay.scope import Scope
 from ..._shared.errors import ReplayDiverged
@@ -38,7 +38,7 @@ class _AttemptState:
 
 
 _states: WeakKeyDictionary[Attempt, _AttemptState] = WeakKeyDictionary()
-_current_call: ContextVar[Call | None] = ContextVar("muster_context_call", default=None)
+_current_call: AttemptVar[Call | None] = AttemptVar("muster_context_call", default=None)
 
 
 def _state_of(attempt: Attempt) -> _AttemptState:
@@ -68,7 +68,7 @@ class TrackedStep:
     def __init__(self, attempt: Attempt, subject: str, roots: Roots) -> None:
         self._attempt = attempt
         self._state = _state_of(attempt)
-        self._call = Call("", subject, roots, _current_call.get())
+        self._call = Call("", subject, roots, _current_call.get(attempt))
         self.has_run = False
 
     def restoring(self) -> ExitStack:
@@ -104,7 +104,7 @@ class TrackedStep:
             return result
 
         tracker.begin(call, self._state.active)
-        token = _current_call.set(call)
+        token = _current_call.set(self._attempt, call)
         has_failed = True
         try:
             result: T = await self._observe(work_until_committable())
@@ -129,7 +129,7 @@ class TrackedStep:
         call.key = f"unrecorded {id(call)}"
         call.is_recorded = False
         tracker.begin(call, self._state.active)
-        token = _current_call.set(call)
+        token = _current_call.set(self._attempt, call)
         try:
             result: T = await self._observe(perform())
             return result
