@@ -43,6 +43,19 @@ export default [
     },
     rules: { "@typescript-eslint/no-unused-vars": ["error", { argsIgnorePattern: "^_" }] },
   }),
+  {
+    files: ["sdk/typescript/src/**/*.ts"],
+    ignores: ["sdk/typescript/src/worker/errors.ts"],
+    rules: {
+      "no-restricted-syntax": [
+        "error",
+        {
+          selector: ":not([callee.name=asLibraryError]) > NewExpression[callee.name=/^(Fatal|Retry|RetryLater)$/]",
+          message: "Another owner may read this error's message. Use libraryFatal or asLibraryError.",
+        },
+      ],
+    },
+  },
   ...typescript.config({
     files: ["examples/{use-chat,assistant/page}/*.{ts,tsx}"],
     extends: [typescript.configs.recommended],

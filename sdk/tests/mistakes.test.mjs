@@ -160,6 +160,21 @@ test("only the handler's own Fatal and Retry are marked as written for the clien
   assert.ok(await isShared(() => Promise.reject(new Retry(1, "busy"))));
   assert.ok(!(await isShared(() => Promise.reject(new Error("the password is wrong")))));
   assert.ok(!(await isShared((task) => task.step({ name: "private", retries: -1 }, () => {}))));
+  assert.ok(await isShared(() => Promise.reject(Object.assign(new Fatal("sold out"), { stack: undefined }))));
+});
+
+test("a replay tells the handler's Fatal from the library's", async () => {
+  for (const [work, isShared] of [
+    [() => Promise.reject(new Fatal("sold out")), true],
+    [(task) => task.step({ name: "private", retries: -1 }, () => {}), undefined],
+  ]) {
+    const { error } = await new TaskModel().runTwice(async (task) => {
+      const thrown = await task.step("reserve", () => work(task)).catch((caught) => caught);
+      await park(task);
+      throw thrown;
+    });
+    assert.deepEqual([error.type, error.details.for_client], ["Fatal", isShared]);
+  }
 });
 
 test("a client in a handler reads only the task's files", async (t) => {

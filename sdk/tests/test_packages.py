@@ -6,6 +6,7 @@ import graphlib
 import importlib
 import importlib.util
 import pickle
+import re
 import unittest
 from collections import defaultdict
 from collections.abc import Iterator
@@ -69,6 +70,15 @@ class Packages(unittest.TestCase):
 
     def test_replay_imports_only_shared_values(self) -> None:
         self.assertEqual(package_imports()["_replay"], {"_shared"})
+
+
+class LibraryErrors(unittest.TestCase):
+    def test_the_library_marks_each_fatal_and_retry_as_its_own(self) -> None:
+        """Another owner may read the message of an unmarked error. Use `library_fatal` or `as_library_error`."""
+        unmarked = re.compile(r"(?<!as_library_error\()\b(Fatal|Retry|RetryLater)\(")
+        for file in set(ROOT.rglob("*.py")) - {ROOT / "_shared" / "errors.py"}:
+            with self.subTest(file.relative_to(ROOT)):
+                self.assertIsNone(unmarked.search(ast.unparse(ast.parse(file.read_bytes()))))
 
 
 class ClassPaths(unittest.TestCase):

@@ -5,7 +5,7 @@
 
 import * as ai from "ai";
 import { asText, type Fields, isFields } from "../client/values.js";
-import { Fatal, Interrupted, Retry } from "../worker/errors.js";
+import { asLibraryError, Fatal, Interrupted, libraryFatal, Retry } from "../worker/errors.js";
 
 /** The AI SDK's own limit on a provider's `retry-after`. */
 const RETRY_AFTER_MS_MAX = 60_000;
@@ -26,7 +26,7 @@ class ProviderBusy extends Retry {}
 
 /** Returns an error whose `code` becomes the type of the task's error. */
 export const fatalError = (message: string, code: string): Fatal =>
-  Object.assign(new Fatal(message), { name: code, code });
+  Object.assign(libraryFatal(message), { name: code, code });
 
 /**
  * Whether an error must be passed on to Muster's worker unchanged. If a tool runs a sub-agent and the sub-agent fails,
@@ -43,7 +43,7 @@ const fieldsOf = (error: unknown): object =>
   error instanceof Error ? { cause: error, ...error, name: error.name } : { cause: error, name: "ProviderError" };
 
 export const asFatal = (error: unknown): unknown =>
-  isForMuster(error) ? error : Object.assign(new AgentFailed(messageOf(error)), fieldsOf(error));
+  isForMuster(error) ? error : Object.assign(asLibraryError(new AgentFailed(messageOf(error))), fieldsOf(error));
 
 /**
  * Rethrows an error. If the error comes from the AI SDK, it is made fatal first, unless it is a failed download. The
@@ -79,7 +79,9 @@ export function classifyModelError(error: unknown): unknown {
 
   const afterMs = retryAfterMs(isFields(responseHeaders) ? responseHeaders : {});
   const hasUsableDelay = afterMs >= 0 && afterMs < RETRY_AFTER_MS_MAX;
-  const retried = hasUsableDelay ? new ProviderBusy(afterMs, messageOf(error)) : new Error(messageOf(error));
+  const retried = hasUsableDelay
+    ? asLibraryError(new ProviderBusy(afterMs, messageOf(error)))
+    : new Error(messageOf(error));
   return Object.assign(retried, fieldsOf(error));
 }
 

@@ -11,7 +11,7 @@ import * as ai from "ai";
 import { checkForwardedOptionNames, inapplicableOption } from "../client/option-names.js";
 import type { Json } from "../client/values.js";
 import { checkOptions, failIfNew } from "../worker/attempt/new-mistakes.js";
-import { Fatal } from "../worker/errors.js";
+import { libraryFatal } from "../worker/errors.js";
 import { FORMAT } from "../worker/replay/records.js";
 import type { WorkerTask } from "../worker/task.js";
 import { observingHandler } from "./context/steps.js";
@@ -140,7 +140,7 @@ export function run<TOOLS extends ai.ToolSet, CONTEXT extends Context = Context,
   options?: RunOptions,
 ): Promise<OutputOf<OUTPUT>>;
 export async function run(task: WorkerTask<unknown>, agent: object, options: object = {}): Promise<Json> {
-  if (!("isStepCount" in ai)) throw new Fatal("muster-agents/ai-sdk needs version 7 of the package 'ai'");
+  if (!("isStepCount" in ai)) throw libraryFatal("muster-agents/ai-sdk needs version 7 of the package 'ai'");
   const isAgent = "stream" in agent;
   const allOptions = (isAgent ? options : { ...agent, ...options }) as Settings & RunOptions;
   const { acceptTruncated, approver, cost, quiet, ...otherOptions } = allOptions;
@@ -170,7 +170,7 @@ export async function run(task: WorkerTask<unknown>, agent: object, options: obj
     // request does not run these hooks. Do not guess the model, because the conversation could then be sent to the
     // wrong one.
     if (!summaryOptions.model && (agentSettings.prepareCall || agentSettings.prepareStep)) {
-      throw new Fatal(
+      throw libraryFatal(
         "Muster cannot tell which model should write summaries, because this agent has a `prepareCall` or " +
           "`prepareStep` hook. To choose the model, pass summary: { model }",
       );
@@ -231,7 +231,9 @@ export async function run(task: WorkerTask<unknown>, agent: object, options: obj
 export function currentTask<Input = Json>(): WorkerTask<Input> {
   const task = currentRun.getStore()?.task;
   if (!task) {
-    throw new Fatal("currentTask() can only be called inside run(), for example in a tool or a callback of the agent");
+    throw libraryFatal(
+      "currentTask() can only be called inside run(), for example in a tool or a callback of the agent",
+    );
   }
   return task as WorkerTask<Input>;
 }
@@ -295,7 +297,7 @@ async function readToEnd(agentRun: AgentRun, result: Result): Promise<Result> {
   try {
     for await (const part of result.stream) {
       if (part.type === "error") errors.push(part.error);
-      if (part.type === "abort") errors.push(new Fatal(`the agent was aborted: ${part.reason}`));
+      if (part.type === "abort") errors.push(libraryFatal(`the agent was aborted: ${part.reason}`));
     }
   } catch (error) {
     errors.push(error);

@@ -6,7 +6,7 @@ import { randomBytes } from "node:crypto";
 import type { ModelMessage, StepResult, TimeoutConfiguration, ToolSet } from "ai";
 import type { Part } from "../client/values.js";
 import type { Attempt } from "../worker/attempt/attempt.js";
-import { Fatal } from "../worker/errors.js";
+import { libraryFatal } from "../worker/errors.js";
 import { recordsNamed, step, type StepOptions } from "../worker/operations/steps.js";
 import type { StepRecord } from "../worker/replay/records.js";
 import { attempts, type WorkerTask } from "../worker/task.js";
@@ -65,7 +65,7 @@ export class AgentRun {
     { approver, quiet, cost, acceptTruncated }: InheritedOptions,
   ) {
     const attempt = attempts.get(task.signal);
-    if (!attempt) throw new Fatal("the first argument of run() must be the task that the handler received");
+    if (!attempt) throw libraryFatal("the first argument of run() must be the task that the handler received");
     const current = currentRun.getStore();
     const outer = current?.attempt === attempt ? current : undefined;
 

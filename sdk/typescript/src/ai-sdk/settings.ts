@@ -6,7 +6,7 @@
 
 import * as ai from "ai";
 import { type Fields, isFields } from "../client/values.js";
-import { Fatal } from "../worker/errors.js";
+import { libraryFatal } from "../worker/errors.js";
 import { FORMAT } from "../worker/replay/records.js";
 import { outcomeOf, valueOf } from "./errors.js";
 import { continuing, StopReached, throwIfStopReached } from "./limits.js";
@@ -73,7 +73,7 @@ export function starterOf(
 
   const usualAgent = ai.ToolLoopAgent.prototype as { stream: unknown };
   if (!(agent instanceof ai.ToolLoopAgent) || agent.stream !== usualAgent.stream) {
-    throw new Fatal(
+    throw libraryFatal(
       "run() needs either streamText settings or a ToolLoopAgent that does not override stream(). If you did " +
         "pass such an agent, the package 'ai' may be installed twice. Check with `npm ls ai`",
     );
@@ -91,7 +91,7 @@ export function starterOf(
 function rejectUnsupported(settings: Fields): void {
   for (const [name, reason] of Object.entries(UNSUPPORTED)) {
     const value = name.split(".").reduce<unknown>((outer, key) => isFields(outer) && outer[key], settings);
-    if (value) throw new Fatal(`run() does not support ${name}: ${reason}`);
+    if (value) throw libraryFatal(`run() does not support ${name}: ${reason}`);
   }
 }
 

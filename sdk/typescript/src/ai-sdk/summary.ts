@@ -3,7 +3,7 @@
 import type { LanguageModel, ModelMessage, UserModelMessage } from "ai";
 import type { Attempt } from "../worker/attempt/attempt.js";
 import { checkOptions } from "../worker/attempt/new-mistakes.js";
-import { Fatal } from "../worker/errors.js";
+import { libraryFatal } from "../worker/errors.js";
 
 const AFTER_TURNS = 12;
 const KEEP_TURNS = 3;
@@ -37,7 +37,7 @@ export type Summary = Required<Omit<SummaryOptions, "model">> & { model: Languag
 export function checkedSummary(attempt: Attempt, summary: SummaryOptions | true, hasMemory: boolean): Summary {
   // Without saved messages, each turn would pay for a summary of the whole conversation.
   if (!hasMemory) {
-    throw new Fatal(
+    throw libraryFatal(
       "`summary` requires the `memory` option if you pass `prompt` or `messages`. Summaries do not work " +
         "with `memory: null`, or inside a step",
     );
@@ -47,7 +47,7 @@ export function checkedSummary(attempt: Attempt, summary: SummaryOptions | true,
   checkOptions(attempt, "a summary", options, ["afterTurns", "keepTurns", "model", "prompt"]);
   const { afterTurns = AFTER_TURNS, keepTurns = Math.min(KEEP_TURNS, afterTurns), model, prompt = PROMPT } = options;
   if (![afterTurns, keepTurns].every(Number.isInteger) || keepTurns < 1 || keepTurns > afterTurns) {
-    throw new Fatal(
+    throw libraryFatal(
       "`summary.keepTurns` and `summary.afterTurns` must be whole numbers, with 1 <= keepTurns <= afterTurns",
     );
   }

@@ -1,7 +1,7 @@
 // Reports the tokens and the cost of a model request to Muster.
 
 import type { Amount } from "../client/tasks/options.js";
-import { Fatal } from "../worker/errors.js";
+import { libraryFatal } from "../worker/errors.js";
 import { use } from "../worker/operations/usage.js";
 import type { AgentRun } from "./run.js";
 import type { BilledUsage, ReportedUsage } from "./reported-usage.js";
@@ -39,7 +39,9 @@ export async function reportUsage(run: AgentRun, model: string, reported: Report
   } catch (error) {
     // The task fails without a retry, because another try would pay for the request again.
     await use(run.attempt, tokens);
-    return run.attempt.failWith(new Fatal(`the \`cost\` function failed for the model "${model}": ${String(error)}`));
+    return run.attempt.failWith(
+      libraryFatal(`the \`cost\` function failed for the model "${model}": ${String(error)}`),
+    );
   }
 
   if (cost !== undefined) return use(run.attempt, { ...tokens, cost });

@@ -14,6 +14,21 @@ const ERROR_CHARS_MAX = 6_000;
 /** The limit on the errors that are examined in a chain of causes. */
 export const CAUSES_MAX = 100;
 
+/** The key of the flag that lets another owner read an error's message. A step's record stores it with the error. */
+const FOR_CLIENT = Symbol.for("muster.forClient");
+
+const setForClient = <E extends Error>(error: E, value: boolean): E =>
+  Object.defineProperty(error, FOR_CLIENT, { value, configurable: true });
+
+export const isMarkedForClient = (error: Error): boolean => Reflect.get(error, FOR_CLIENT) === true;
+
+/** Hides an error's message from other owners. The library's messages describe the handler's code. */
+export const asLibraryError = <E extends Fatal | Retry>(error: E): E => setForClient(error, false);
+
+/** Creates the library's own `Fatal`. Another owner reads the message only if it is at fault. */
+export const libraryFatal = (message: string, options?: { cause?: unknown; clientFault?: boolean }): Fatal =>
+  setForClient(new Fatal(message, options), options?.clientFault === true);
+
 /**
  * Throw this error in a handler to fail the task without retrying. End users do not see the error's `message`. To show
  * them an explanation, set the `userMessage` option. A client of another owner sees `userMessage` too, or else the
@@ -34,6 +49,7 @@ export class Fatal extends Error {
 
   constructor(message?: string, options?: { cause?: unknown; userMessage?: string; clientFault?: boolean }) {
     super(message, options);
+    setForClient(this, true);
     // A subclass may pass on options of its own.
     if (new.target === Fatal) checkOptionNames("Fatal", options, ["cause", "userMessage", "clientFault"]);
     if (options?.userMessage) this.userMessage = options.userMessage;
@@ -61,6 +77,7 @@ export class Retry extends Error {
     message = "the handler asked for a retry",
   ) {
     super(message);
+    setForClient(this, true);
     if (typeof afterMs === "bigint" || Number.isNaN(Number(afterMs))) {
       throw new TypeError("the delay of a retry must be a number of milliseconds");
     }
@@ -101,6 +118,7 @@ export class ReplayDiverged extends Fatal {
     public step?: string | undefined,
   ) {
     super(message);
+    asLibraryError(this);
   }
 }
 
@@ -117,6 +135,7 @@ export class StrictStop extends Fatal {
     readonly details: { warning: string; step?: string | undefined; cause?: unknown },
   ) {
     super(message);
+    asLibraryError(this);
   }
 }
 
@@ -166,7 +185,7 @@ export const isNotFound = (error: unknown): boolean => error instanceof MusterEr
 
 /** Wraps a rejection in `Fatal`, which prevents retries. The task's error then has the rejection's code as its type. */
 export const asFatalRejection = (rejection: MusterError): Fatal =>
-  Object.assign(new Fatal(rejection.message, { cause: rejection }), { code: rejection.code });
+  Object.assign(libraryFatal(rejection.message, { cause: rejection }), { code: rejection.code });
 
 /**
  * Rethrows an error. If the server would reject the same request again, the error is wrapped in `Fatal`, which prevents

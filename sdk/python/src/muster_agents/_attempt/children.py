@@ -20,7 +20,7 @@ from .._rest.api import path_of
 from .._rest.targets import agent_id
 from .._shared.documents import Child, ChildRequest, CreatedChild, Refusal, TaskRequest
 from .._shared.encoding import checked_depth
-from .._shared.errors import Fatal, MusterError, NoDeal, NotFound, error_class
+from .._shared.errors import Fatal, MusterError, NoDeal, NotFound, error_class, library_fatal
 from .._shared.values import copy_json, encode
 
 if TYPE_CHECKING:
@@ -129,7 +129,7 @@ class PendingChild:
         try:
             self.request = copy_json(self.request)
         except (TypeError, ValueError, RecursionError) as error:
-            raise Fatal(f"a child's options must be JSON: {error}") from None
+            raise library_fatal(f"a child's options must be JSON: {error}") from None
         checked_depth("a child's input and options", self.request["task"])
 
 

@@ -8,7 +8,7 @@ import asyncio
 import math
 from collections.abc import Iterator
 
-from .._shared.errors import Fatal
+from .._shared.errors import Fatal, library_fatal
 from .attempt import Attempt
 
 _WAIT_FOR_CODE = asyncio.tasks.wait_for.__code__
@@ -25,7 +25,7 @@ def own_timeout_ms(attempt: Attempt) -> float:
 
 
 def timeout_defeated() -> Fatal:
-    return Fatal(
+    return library_fatal(
         "the handler has put an asyncio timeout around a wait, but that timeout cannot wake a parked task. "
         "To limit a wait, pass it and a `task.sleep` to `task.race`"
     )

@@ -8,7 +8,7 @@ from weakref import WeakKeyDictionary
 from .._attempt.attempt import Attempt
 from .._attempt.new_mistakes import fail_if_new
 from .._operations.task_files import fetch_turns
-from .._shared.errors import Fatal
+from .._shared.errors import library_fatal
 from .._shared.option_names import inapplicable_option
 from .._shared.values import now_ms
 from .._worker.task import Task
@@ -37,7 +37,7 @@ def using_memory(attempt: Attempt, name: str | None, *, has_own_input: bool) -> 
             f"two calls to run() in one turn would overwrite each other's memory {name!r}. Pass a different "
             "`memory` name to each call, or pass `memory=None`"
         )
-        fail_if_new(attempt, Fatal(message))
+        fail_if_new(attempt, library_fatal(message))
 
     names.add(name)
     try:

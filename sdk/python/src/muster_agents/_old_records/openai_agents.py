@@ -14,7 +14,7 @@ path leads through attributes, keys and indexes. The actions are:
 from typing import Any
 
 from .._replay.records import Records
-from .._shared.errors import Fatal
+from .._shared.errors import library_fatal
 from .._shared.values import Object
 from .checkpoint import is_from_checkpoint
 
@@ -40,7 +40,7 @@ def apply_changes(name: str, recorded: Object, context: Any) -> None:
             _apply(context, change)
         except (AttributeError, LookupError, TypeError, ValueError) as error:
             path = ".".join(map(str, change[1]))
-            raise Fatal(
+            raise library_fatal(
                 f"step {name!r} changed the context's {path} in an earlier attempt. The replay "
                 "cannot repeat the change, because the context no longer has that field. Create the context "
                 "with the same structure in every attempt"

@@ -11,7 +11,7 @@ from typing import Any
 
 from .._replay.results import UNDECLARED, DeclaredType
 from .._shared.encoding import is_model, is_storable
-from .._shared.errors import Fatal
+from .._shared.errors import library_fatal
 
 
 def declared_result_type(step: str, function: Callable[..., Any]) -> DeclaredType:
@@ -29,7 +29,7 @@ def declared_result_type(step: str, function: Callable[..., Any]) -> DeclaredTyp
     # Skip the check for a decorated function. Its wrapper has the annotation of the original function, but
     # may return a different type.
     if not hasattr(function, "__wrapped__") and (unstorable := _unstorable_class(annotation)):
-        raise Fatal(
+        raise library_fatal(
             f"step {step!r} is declared to return a {unstorable.__name__}, which cannot be serialized: "
             "return plain data instead"
         )

@@ -31,7 +31,7 @@ from .._rest.targets import Callee, callee_of
 from .._shared.class_paths import pin_class_paths
 from .._shared.documents import Child, ChildRequest, TaskRequest
 from .._shared.encoding import checked_json
-from .._shared.errors import ChildFailed, Fatal, ReplayDiverged, TaskFailed, TypeMismatch
+from .._shared.errors import ChildFailed, ReplayDiverged, TaskFailed, TypeMismatch, library_fatal
 from .._shared.file_values import Files, identity_of
 from .._shared.marketplace import Target
 from .._shared.options import TASK_OPTIONS
@@ -507,7 +507,7 @@ async def map_calls(
     options: Mapping[str, Any],
 ) -> AsyncGenerator[MapResult, None]:
     if not isinstance(limit, int) or limit < 1:
-        raise Fatal("the `limit` of task.map() must be an integer that is 1 or more")
+        raise library_fatal("the `limit` of task.map() must be an integer that is 1 or more")
 
     inputs = list(raw_inputs)
     callee = callee_of(target, options)

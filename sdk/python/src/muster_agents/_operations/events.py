@@ -26,7 +26,7 @@ from .._shared.charset import decode_text
 from .._shared.class_paths import pin_class_paths
 from .._shared.documents import TaskEvent
 from .._shared.encoding import checked_str
-from .._shared.errors import Fatal, InvalidRequest, MusterError, TimedOut, describe_error
+from .._shared.errors import InvalidRequest, MusterError, TimedOut, describe_error, library_fatal
 from .._shared.values import Duration, milliseconds, timestamp_ms
 from .race_waits import await_turn_for_outcome, await_turn_for_timer, timer_start
 from .steps import Step, StepRun, await_same_cancellation
@@ -240,7 +240,7 @@ async def _fetch_events(attempt: Attempt, scope: Scope, queue: EventQueue) -> No
                     "GET", path, name=name, after=queue.last_read_number, untaken=True
                 )
             except InvalidRequest as error:
-                raise Fatal(f"the event {name!r} cannot be received: {error}") from error
+                raise library_fatal(f"the event {name!r} cannot be received: {error}") from error
             finally:
                 # The queue is up to date only once the server returns an empty page.
                 queue.is_current &= events == []
@@ -266,7 +266,9 @@ async def url(attempt: Attempt, name: str) -> str:
                 return (await attempt.api.request("POST", path, {"name": name}))["url"]
         except MusterError as error:
             if error.code in ("invalid_payload", "limit_reached"):
-                raise Fatal(f"cannot create a callback URL for the event {name!r}: {error}") from error
+                raise library_fatal(
+                    f"cannot create a callback URL for the event {name!r}: {error}"
+                ) from error
             raise
         raise asyncio.CancelledError
 

@@ -17,7 +17,7 @@ from .._deals.bargaining import Offers, buyer_move
 from .._rest.targets import agent_id, agent_name
 from .._shared.amounts import format_amount, micros_of
 from .._shared.documents import Negotiation
-from .._shared.errors import Fatal, MusterError, NoDeal, NotFound
+from .._shared.errors import MusterError, NoDeal, NotFound, library_fatal
 from .._shared.marketplace import AgentTarget, Deal
 from .._shared.options import Amount
 from .._shared.values import Duration, milliseconds, without_none
@@ -92,14 +92,14 @@ async def negotiate(
     bid = micros_of(offer, "`offer`")
     limit_micros = bid if limit is None else micros_of(limit, "`limit`")
     if bid > limit_micros:
-        raise Fatal(
+        raise library_fatal(
             "`offer` must not be above `limit`: `offer` is your opening price, and `limit` is the most "
             "that you will pay"
         )
 
     timeout_ms = None if timeout is None else milliseconds(timeout)
     if timeout_ms == 0:
-        raise Fatal("`timeout` must be positive")
+        raise library_fatal("`timeout` must be positive")
 
     if (
         capability is None

@@ -18,7 +18,7 @@ from .._replay.results import decode_result, encode_result
 from .._replay.scope import Operation, Scope, Wait
 from .._shared.documents import Answer, Question
 from .._shared.encoding import checked_depth
-from .._shared.errors import Fatal, MusterError, ReplayDiverged
+from .._shared.errors import MusterError, ReplayDiverged, library_fatal
 from .._shared.parts import ToolCallPart, ToolResultPart
 from .._shared.values import Duration, as_text, digest, milliseconds, timestamp_ms
 from .race_waits import await_turn_for_outcome, await_turn_for_timer
@@ -68,7 +68,9 @@ async def ask_for_answer_part(
         if kind == "approval":
             attempt.replay.recorded_path_of(scope.path[-2]).note_approval(answer.get("value") is True)
         if "error" in answer:
-            raise Fatal(f"the question {name!r} was answered with an error: {as_text(answer['error'])}")
+            raise library_fatal(
+                f"the question {name!r} was answered with an error: {as_text(answer['error'])}"
+            )
         return answer
 
 
@@ -140,7 +142,7 @@ async def _await_answer(attempt: Attempt, scope: Scope, question: Question, expi
             # The library never generates a malformed id. So the server rejects the id only if the question
             # was already answered, and in that case we fetch the answer.
             if error.details.get("field") != "questions[0].id":
-                raise Fatal(str(error)) from error
+                raise library_fatal(str(error)) from error
             # The server needs the record to find the answer. A record from a checkpoint has not been sent yet, so
             # store it first.
             await attempt.save(scope)

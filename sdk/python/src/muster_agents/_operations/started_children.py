@@ -19,7 +19,7 @@ from .._replay.records import STARTED_PREFIX, Record, RecordChanges, Records, is
 from .._replay.results import decode_result
 from .._replay.scope import Scope
 from .._shared.documents import TaskRequest
-from .._shared.errors import Fatal, MusterError
+from .._shared.errors import MusterError, library_fatal
 from .meters import pause_for_budget
 
 START_ID_SUFFIX = ":$start"
@@ -97,7 +97,7 @@ async def continue_children_in(attempt: Attempt, scope: Scope) -> None:
             attempt.raise_if_ended()
             call = records.get(_call_key(request))
             step = f" of step {call['number']}" if call else ""
-            attempt.fail_with(Fatal(f"Muster could not retry the child task{step}: {error}"))
+            attempt.fail_with(library_fatal(f"Muster could not retry the child task{step}: {error}"))
         attempt.raise_if_ended()
 
 

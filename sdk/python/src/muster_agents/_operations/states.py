@@ -10,7 +10,7 @@ from .._attempt.attempt import Attempt, log
 from .._attempt.new_mistakes import fail_if_new
 from .._rest.api import path_of
 from .._shared.encoding import checked_depth, checked_json, checked_name, checked_str
-from .._shared.errors import Fatal
+from .._shared.errors import library_fatal
 
 _STATE_NOT_KEPT = "keep() has no effect, because this task is not a turn of a conversation."
 
@@ -37,7 +37,7 @@ async def read_state(attempt: Attempt, name: str) -> Any:
 def keep_state(attempt: Attempt, state: Any, name: str) -> None:
     # The root scope is the handler itself, outside any step.
     if attempt.scope() is not attempt.replay.root:
-        raise Fatal(
+        raise library_fatal(
             "keep() was called inside task.step() or task.race(), where a replay could skip it: call "
             "keep() outside steps and races"
         )
@@ -55,7 +55,7 @@ def _report_lost_state(attempt: Attempt) -> None:
         remedy = (
             "Call it only if `task.conversation` is set, or return the value to a turn and keep it there."
         )
-        fail_if_new(attempt, Fatal(f"{_STATE_NOT_KEPT} {remedy}"))
+        fail_if_new(attempt, library_fatal(f"{_STATE_NOT_KEPT} {remedy}"))
     elif not _has_logged_lost_state and not attempt.is_check:
         _has_logged_lost_state = True
         log.warning("task %s: %s This is logged only once.", attempt.task["id"], _STATE_NOT_KEPT)

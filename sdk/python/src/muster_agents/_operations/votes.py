@@ -12,7 +12,7 @@ from .._attempt.attempt import Attempt
 from .._rest.api import path_of
 from .._rest.targets import UUID_PATTERN
 from .._shared.encoding import checked_str
-from .._shared.errors import Conflict, Fatal, MusterError, NotFound, make_fatal
+from .._shared.errors import Conflict, MusterError, NotFound, library_fatal, make_fatal
 from .._shared.values import Duration, milliseconds
 from .events import DEAL_PREFIX, receive
 from .messaging import remaining_ms, request_once
@@ -53,7 +53,7 @@ async def vote(
     # but could not wait for it.
     attempt.scope()
     if isinstance(options, str):
-        raise Fatal("a vote's options must be a list of strings")
+        raise library_fatal("a vote's options must be a list of strings")
 
     vote_fields = {
         "question": checked_str("a vote's question", question),
@@ -79,7 +79,9 @@ async def vote(
         # After an outage, the server may close the vote even later, so keep waiting.
         result = (event or await receive(attempt, DEAL_PREFIX + id, None, ...)).body
         if not isinstance(result, dict) or "winner" not in result:
-            raise Fatal(f"the vote {id} has no result, because its team was erased or its record is damaged")
+            raise library_fatal(
+                f"the vote {id} has no result, because its team was erased or its record is damaged"
+            )
         if "incomplete" in result:
             error = MusterError(result["incomplete"], "vote_incomplete", {"tally": result["tally"]})
             make_fatal(error)

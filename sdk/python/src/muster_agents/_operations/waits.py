@@ -20,7 +20,7 @@ from .._replay.race_order import RaceOperation
 from .._replay.records import Record, state_of
 from .._replay.scope import Operation, Scope, Wait
 from .._rest.api import path_of
-from .._shared.errors import Fatal, MusterError
+from .._shared.errors import MusterError, library_fatal
 from .._shared.values import Duration, Object, milliseconds, timestamp_ms
 from .race_waits import await_turn, await_turn_for_timer, timer_start
 from .rejections import raise_if_rejected, record_rejection
@@ -116,7 +116,7 @@ async def sleep(attempt: Attempt, duration: Duration) -> None:
             if not await extend_deadline(attempt, ms) and not is_in_race:
                 # Do not reword this message. A handler may pass it to a step or a call, and a replay with
                 # different text would not match that record.
-                error = Fatal(
+                error = library_fatal(
                     f"a sleep of {ms} ms would end after the deadline that the task's caller has set",
                     client_fault=True,
                 )

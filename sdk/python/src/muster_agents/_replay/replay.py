@@ -31,7 +31,7 @@ import heapq
 import itertools
 from collections.abc import Callable, Iterable, Sequence
 
-from .._shared.errors import Fatal
+from .._shared.errors import library_fatal
 from .._shared.parts import Part
 from .._shared.values import encode
 from .failures import Failures
@@ -353,7 +353,7 @@ class Replay:
             if scope.parent:
                 append_part(scope.permanent_parts, part)
         elif scope.open_children:
-            raise Fatal(
+            raise library_fatal(
                 "the handler wrote output outside a step while parallel branches were running. A replay "
                 "cannot reproduce the order of that output, so move the write into a step"
             )

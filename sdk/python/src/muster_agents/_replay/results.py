@@ -23,7 +23,7 @@ from uuid import UUID
 from zoneinfo import ZoneInfo
 
 from .._shared.encoding import is_model, to_plain_value
-from .._shared.errors import Fatal, ReplayDiverged
+from .._shared.errors import ReplayDiverged, library_fatal
 from .._shared.values import Object
 from .records import Record, RecordChanges, RecordState, state_of
 
@@ -271,7 +271,7 @@ def encode_result(
     except ReplayDiverged:
         raise
     except Exception as error:
-        raise Fatal(f"{what} must be JSON: {error}") from None
+        raise library_fatal(f"{what} must be JSON: {error}") from None
     return {"result": json.dumps(result) if "as_text" in encoder.state else result, "state": encoder.state}
 
 

@@ -1,16 +1,17 @@
 """The requests that refund, accept or dispute a task that has ended."""
 
+from collections.abc import Callable
 from typing import cast
 
 from .._shared.amounts import format_amount, micros_of
-from .._shared.errors import Fatal
+from .._shared.errors import library_fatal
 from .._shared.marketplace import Dispute, Refund
 from .._shared.options import Amount
 from .._shared.values import Object, without_none
 from .api import Api, path_of
 
 
-def checked_amount(amount: Amount | None, error: type[Exception] = Fatal) -> str | None:
+def checked_amount(amount: Amount | None, error: Callable[[str], Exception] = library_fatal) -> str | None:
     return None if amount is None else format_amount(micros_of(amount, "a refund", error))
 
 

@@ -1,9 +1,10 @@
 """Amounts of money. The library computes with integer millionths (micros), and exposes decimal strings."""
 
 import re
+from collections.abc import Callable
 from decimal import Decimal
 
-from .errors import Fatal
+from .errors import library_fatal
 
 _MICROS_PER_UNIT = 1_000_000
 MICROS_MAX = 2**63 - 1
@@ -30,7 +31,9 @@ def _nearest_micros(value: float) -> int | None:
     return micros if micros >= 0 and error < error_max else None
 
 
-def micros_of(amount: object, what: str = "an amount", error: type[Exception] = Fatal) -> int:
+def micros_of(
+    amount: object, what: str = "an amount", error: Callable[[str], Exception] = library_fatal
+) -> int:
     """Converts an amount to millionths. Raises `error` if it is invalid or would have to be rounded.
 
     A float that is within rounding error of an amount, such as `3 * 0.1`, is that amount.

@@ -11,7 +11,7 @@ from pathlib import PurePath
 from typing import Any, TypeVar
 from uuid import UUID
 
-from .errors import Fatal, ReplayDiverged
+from .errors import ReplayDiverged, library_fatal
 
 T = TypeVar("T")
 
@@ -99,7 +99,7 @@ def checked_json(what: str, value: Any) -> Any:
         raise
     except Exception as error:
         # A model's serializer or a property may raise any exception.
-        raise Fatal(f"{what} must be JSON: {error}") from None
+        raise library_fatal(f"{what} must be JSON: {error}") from None
 
 
 def checked_depth(what: str, value: T) -> T:
@@ -116,7 +116,7 @@ def checked_depth(what: str, value: T) -> T:
         level = []
         for item in containers:
             level += item.values() if isinstance(item, dict) else item
-    raise Fatal(f"{what} must not nest deeper than {_LEVELS_MAX} levels")
+    raise library_fatal(f"{what} must not nest deeper than {_LEVELS_MAX} levels")
 
 
 def checked_name(name: str) -> str:
@@ -125,11 +125,11 @@ def checked_name(name: str) -> str:
     Otherwise the server would reject the name later, while storing it, and that would fail the task.
     """
     if _SURROGATE.search(name):
-        raise Fatal(f"the name {name!r} is not valid Unicode, because it has an unpaired surrogate")
+        raise library_fatal(f"the name {name!r} is not valid Unicode, because it has an unpaired surrogate")
     return name
 
 
 def checked_str(what: str, value: object) -> str:
     if not isinstance(value, str):
-        raise Fatal(f"{what} must be a str, not {type(value).__name__}")
+        raise library_fatal(f"{what} must be a str, not {type(value).__name__}")
     return value

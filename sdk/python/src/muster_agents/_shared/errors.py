@@ -3,13 +3,15 @@
 import traceback
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import Any
+from typing import Any, TypeVar
 
 from .class_paths import pin_class_paths
 from .documents import TaskError
 from .values import Duration, as_text, milliseconds, without_none
 
 _ERROR_CHARS_MAX = 6_000
+
+_Deliberate = TypeVar("_Deliberate", bound="Fatal | Retry")
 
 
 class MusterError(Exception):
@@ -82,6 +84,7 @@ class Fatal(Exception):
 
     def __init__(self, *args: object, user_message: str | None = None, client_fault: bool = False) -> None:
         super().__init__(*args)
+        self._is_for_client = True
         self.user_message = user_message
         # A step's record stores the attributes of its error, so leave out the default.
         if client_fault:
@@ -96,6 +99,7 @@ class Retry(Exception):
 
     def __init__(self, after: Duration = 0, message: str = "the handler asked for a retry") -> None:
         super().__init__(message)
+        self._is_for_client = True
         self.after_ms = milliseconds(after)
 
 
@@ -166,6 +170,18 @@ class RejectedOption(InvalidRequest, Fatal, TypeError):
     """
 
 
+def as_library_error(error: _Deliberate) -> _Deliberate:
+    """Hides an error's message from other owners. The library's messages describe the handler's code."""
+    error._is_for_client = False
+    return error
+
+
+def library_fatal(message: str, client_fault: bool = False) -> Fatal:
+    """Creates the library's own `Fatal`. Another owner reads the message only if it is at fault."""
+    error = Fatal(message, client_fault=client_fault)
+    return error if client_fault else as_library_error(error)
+
+
 def error_for_system_exit(error: SystemExit) -> RuntimeError:
     """Returns an ordinary exception to raise instead of `SystemExit`, which would end the event loop and all tasks."""
     return RuntimeError(
@@ -181,7 +197,7 @@ def make_fatal(error: Exception) -> None:
     """
     original_class = type(error)
     if not isinstance(error, Fatal):
-        attributes = {"__module__": original_class.__module__, "_was_made_fatal": True}
+        attributes = {"__module__": original_class.__module__}
         error.__class__ = type(original_class.__name__, (original_class, Fatal), attributes)
 
 
@@ -248,18 +264,14 @@ def describe_failure(error: BaseException, step: str | None) -> TaskError:
 def _is_for_client(error: BaseException) -> bool:
     """A handler writes the message of a `Fatal` or `Retry` for the task's client.
 
-    The library raises the same classes with texts that describe the handler's code, so the traceback decides.
+    Their constructors set the flag, and a step's record stores it. An error that got its class from `make_fatal`
+    or from an older record has no flag.
     """
     if isinstance(error, TypeMismatch):
         return error.is_own_input
-    is_wrapped = isinstance(error, MusterError) or hasattr(type(error), "_was_made_fatal")
-    if is_wrapped or not isinstance(error, Fatal | Retry):
+    if isinstance(error, MusterError | NoDeal | ReplayDiverged | StrictStop):
         return False
-    if isinstance(error, Fatal) and error.client_fault:
-        return True
-
-    modules = [frame.f_globals.get("__name__", "") for frame, _ in traceback.walk_tb(error.__traceback__)]
-    return bool(modules) and not modules[-1].startswith("muster_agents.")
+    return isinstance(error, Fatal | Retry) and vars(error).get("_is_for_client") is True
 
 
 def error_class(status: int, code: str) -> type[MusterError]:

@@ -12,7 +12,7 @@ from .._replay.records import ROOT_KEY
 from .._rest.api import Api
 from .._rest.negotiator import Negotiator
 from .._shared.amounts import format_amount, micros_of
-from .._shared.errors import Fatal, NotFound, Unauthorized
+from .._shared.errors import NotFound, Unauthorized, library_fatal
 from .._shared.options import Amount
 from .._shared.values import Duration, Object, milliseconds, without_none
 from .handler import ON_OFFER, ON_OFFER_FIXED, Handler, Registration, run_handler
@@ -62,7 +62,7 @@ def requiring_price(handler: Handler, price: int) -> Handler:
         is_paid = escrow_micros > 0 or (is_in_escrow and has_begun) or attempt.task.get("agreement_id")
         # An agent does not pay itself, and a dry run of a replay (`is_check`) needs no payment.
         if not (is_paid or attempt.is_for_own_agent or attempt.is_check):
-            raise Fatal(
+            raise library_fatal(
                 f"the price of {attempt.task['capability']!r} is {format_amount(price)}, but this task has "
                 f"{format_amount(escrow_micros)} in escrow: submit the task with a price of {format_amount(price)}, "
                 "or negotiate a deal",

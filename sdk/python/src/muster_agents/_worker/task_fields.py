@@ -11,7 +11,7 @@ from .._operations.cleanups import TaskOutcome, outcome_of
 from .._operations.undos import Undoing, undoing_of
 from .._rest.schedules import ScheduledBy, parse_timestamp
 from .._shared.channels import ON_DIRECT, ON_DIRECT_FROM_PEERS
-from .._shared.errors import Fatal
+from .._shared.errors import library_fatal
 from .._shared.file_values import TaskFile, files_of
 from .._shared.values import Duration, Object, milliseconds
 
@@ -168,7 +168,7 @@ class TaskFields:
     def wait_for_stop(self, timeout: Duration | None = None) -> StopReason | None:
         """Blocks the current thread until the handler is stopped or `timeout` expires. Returns `stop_reason`."""
         if asyncio._get_running_loop() is self._attempt.loop:
-            raise Fatal(
+            raise library_fatal(
                 "wait_for_stop() would block the event loop: call it in a plain `def` function, not in an "
                 "`async def` function"
             )

@@ -17,7 +17,7 @@ from .._rest.api import path_of
 from .._rest.negotiator import is_key_error
 from .._shared.amounts import format_amount, micros_of
 from .._shared.documents import Negotiation
-from .._shared.errors import Fatal, MusterError, NotFound
+from .._shared.errors import MusterError, NotFound, library_fatal
 from .._shared.values import copy_json, encode
 from .handler import Handler, run_handler
 from .task import Task
@@ -29,7 +29,7 @@ def wrap_vote_handler(handler: Handler) -> Handler:
         vote = copy_json(task.input)
         option = await run_handler(handler, attempt)
         if option is not None and option not in vote["options"]:
-            raise Fatal(
+            raise library_fatal(
                 f"the vote handler returned {option!r}, which is not one of the options "
                 f"{vote['options']}. Return an option, or None to abstain"
             )

@@ -15,7 +15,7 @@ from langchain_core.messages import AIMessage, AIMessageChunk, BaseMessage, Tool
 from langchain_core.messages.tool import invalid_tool_call, tool_call_chunk
 
 from .._frameworks.provider_errors import NO_FINISH_REASON, causes_of, decide_retry, is_permanent
-from .._shared.errors import Fatal, Retry, make_fatal
+from .._shared.errors import Retry, library_fatal, make_fatal
 
 # These providers end each response with a finish reason. Test models and custom classes may send none.
 _PROVIDERS = frozenset(
@@ -85,7 +85,7 @@ class ReplyCheck:
             if isinstance(reply, AIMessageChunk):
                 # The node has merged the chunks itself, so it has its own copy of the truncated call. That
                 # copy cannot be corrected from here, so fail instead.
-                raise Fatal(f"{truncated['name']} was not run, because {_TRUNCATED_CALL_MESSAGE}")
+                raise library_fatal(f"{truncated['name']} was not run, because {_TRUNCATED_CALL_MESSAGE}")
             reply.tool_calls = complete_calls
             reply.invalid_tool_calls.append(
                 invalid_tool_call(

@@ -29,7 +29,7 @@ from .._frameworks.model_usage import (
 )
 from .._operations.handover import block_if_draining
 from .._operations.meters import has_budget_capacity, wait_for_budget, waiting_on_worker
-from .._shared.errors import Fatal
+from .._shared.errors import library_fatal
 from .._shared.notifier import Notifier
 from ._journal import Journal, Node
 from ._replies import ReplyCheck, is_from_cache
@@ -72,7 +72,7 @@ class ModelRequest:
                 "a model call in an `async` node has to wait for a rate limit or a budget, but it blocks the "
                 "worker. Await `ainvoke` instead of calling `invoke`, or define the node with a plain `def`"
             )
-            attempt.fail_with(Fatal(message))
+            attempt.fail_with(library_fatal(message))
         except Exception as error:
             attempt.fail_with(error)
         # LangChain would only log an `Exception` here, and then send the request.

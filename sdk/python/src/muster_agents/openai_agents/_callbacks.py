@@ -10,7 +10,7 @@ from agents.lifecycle import AgentHooksBase, RunHooksBase
 
 from .._frameworks.context.members import Members, data_members
 from .._frameworks.context.snapshot import Snapshot
-from .._shared.errors import Fatal
+from .._shared.errors import library_fatal
 from ._steps import Steps, as_json, call_maybe_async, is_recordable
 
 Guardrail = TypeVar("Guardrail")
@@ -82,7 +82,7 @@ async def _call_hook(label: str, hook: Callable[..., Any], /, *args: Any, **kwar
     before.add(arguments, is_context=True)
     await call_maybe_async(hook, *args, **kwargs)
     if before.take_edits():
-        raise Fatal(
+        raise library_fatal(
             f"the {label} changed one of its arguments (an agent or a list). A replay skips hooks, so "
             "the change would be lost. To vary tools, use `is_enabled`. To vary instructions, pass a "
             "function as `instructions`. To edit the model's input, use `call_model_input_filter`"

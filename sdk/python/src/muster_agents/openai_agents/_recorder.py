@@ -33,7 +33,7 @@ from .._frameworks.model_usage import current_meter
 from .._frameworks.steering import SteeringOption
 from .._frameworks.uncounted_runs import note_uncounted_run
 from .._old_records.openai_agents import began_as_one_step
-from .._shared.errors import Fatal
+from .._shared.errors import library_fatal
 from .._shared.values import Object
 from .._worker.task import Respondent
 from ._callbacks import recorded_guardrails, recorded_hooks
@@ -226,7 +226,7 @@ class Recorder:
 
         async def invoke_as_step(context: RunContextWrapper[Any], arguments: str) -> None:
             if await original.on_invoke_handoff(context, arguments) is not target:
-                raise Fatal(
+                raise library_fatal(
                     f"{original.tool_name} returned a different agent than the one passed to handoff(). "
                     "Muster cannot replay that choice. Define a separate handoff() for each possible "
                     "target agent"

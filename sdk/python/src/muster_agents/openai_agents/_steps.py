@@ -20,7 +20,7 @@ from .._old_records.openai_agents import apply_changes, began_in_checkpoint
 from .._operations.steps import Step
 from .._replay.records import FORMAT
 from .._replay.results import DeclaredType, encode_result
-from .._shared.errors import Fatal
+from .._shared.errors import Fatal, library_fatal
 from .._shared.values import Object, digest
 from .._worker.task import Task
 
@@ -81,7 +81,7 @@ class Steps:
         reach_of(task._attempt).inspector.treat_as_data(self._context)
 
     def fatal(self, message: str) -> Fatal:
-        error = Fatal(message)
+        error = library_fatal(message)
         self._fatal_errors.append(error)
         return error
 

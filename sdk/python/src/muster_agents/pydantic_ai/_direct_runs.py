@@ -25,7 +25,7 @@ from .._frameworks.uncounted_runs import note_uncounted_run
 from .._replay.records import FORMAT
 from .._replay.scope import Scope
 from .._shared.context_vars import set_within
-from .._shared.errors import Fatal
+from .._shared.errors import library_fatal
 from ._usage import DelegatedUsage, current_delegated
 
 # The scope in which the hooks of the current run execute. Every replay repeats the code in that scope.
@@ -85,7 +85,7 @@ def _reject_in_hook(attempt: Attempt, name: str) -> None:
             f"a hook has started {name!r} with `agent.run`, so every replay would send its requests again. "
             "Start it with Muster's `run(task, agent, prompt=...)`, or inside `task.step`"
         )
-        fail_task(attempt, Fatal(message))
+        fail_task(attempt, library_fatal(message))
 
 
 @wraps(_original_chain)

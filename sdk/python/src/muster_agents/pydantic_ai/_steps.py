@@ -20,7 +20,7 @@ from .._operations.steps import Step
 from .._replay.digests import digest_of_arguments
 from .._replay.records import FORMAT, RecordChanges
 from .._replay.scope import Scope
-from .._shared.errors import Fatal, ReplayDiverged, make_fatal
+from .._shared.errors import ReplayDiverged, library_fatal, make_fatal
 from .._worker.task import Task
 from ._timeout import Timeout
 
@@ -58,7 +58,7 @@ class Codec:
             # recorded copy must match.
             return json.loads(self._adapter.dump_json([value], by_alias=True))[0]
         except PydanticSerializationError as error:
-            raise Fatal(f"a result must be JSON: {error}") from None
+            raise library_fatal(f"a result must be JSON: {error}") from None
 
     def load(self, recorded: Any) -> Any:
         return self._adapter.validate_python([recorded])[0]

@@ -10,7 +10,7 @@ import { type Fields, isFields } from "../../client/values.js";
 import type { Attempt } from "../attempt/attempt.js";
 import { buyerMove, currentPrice } from "./bargaining.js";
 import { checkedAmount } from "../replay/encoding.js";
-import { Fatal, isNotFound, NoDeal } from "../errors.js";
+import { isNotFound, libraryFatal, NoDeal } from "../errors.js";
 import { receiveDeal } from "../operations/events.js";
 import { signerOf, makeMove, type Negotiation, readNegotiation, negotiationState } from "./negotiation-moves.js";
 import { offerStatement } from "../../client/agents/statements.js";
@@ -152,14 +152,14 @@ export async function negotiate(
   const offer = checkedAmount("`offer`", options?.offer);
   const limit = checkedAmount("`limit`", options.limit ?? options.offer);
   if (offer > limit) {
-    throw new Fatal(
+    throw libraryFatal(
       "`offer` must not be above `limit`: `offer` is your opening price, and `limit` is the most that you will pay",
     );
   }
 
   const timeoutMs = options.timeoutMs === undefined ? undefined : Math.ceil(options.timeoutMs);
   if (timeoutMs !== undefined && !(Number.isSafeInteger(timeoutMs) && timeoutMs > 0)) {
-    throw new Fatal("`timeoutMs` must be a positive number of milliseconds");
+    throw libraryFatal("`timeoutMs` must be a positive number of milliseconds");
   }
 
   const seller = agentName(agent);

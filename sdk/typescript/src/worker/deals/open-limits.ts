@@ -2,7 +2,7 @@
 
 import { MusterError } from "../../client/errors.js";
 import type { Attempt } from "../attempt/attempt.js";
-import { RetryLater } from "../errors.js";
+import { asLibraryError, RetryLater } from "../errors.js";
 
 const TIMEOUT_MS_MIN = 1_000;
 
@@ -21,7 +21,7 @@ export function retryLaterAtLimit(attempt: Attempt, error: unknown): never {
     const waitMs = Number(error.details.retry_after_ms);
     const { state } = attempt.scope();
     state.waited_ms = (state.waited_ms ?? 0) + waitMs;
-    throw new RetryLater(waitMs, error.message);
+    throw asLibraryError(new RetryLater(waitMs, error.message));
   }
   throw error;
 }

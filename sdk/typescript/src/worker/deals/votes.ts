@@ -10,7 +10,7 @@ import { MusterError } from "../../client/errors.js";
 import { isId } from "../../client/tasks/targets.js";
 import { isFields } from "../../client/values.js";
 import { type Attempt, warn } from "../attempt/attempt.js";
-import { asFatalRejection, Fatal, isNotFound, printable } from "../errors.js";
+import { asFatalRejection, isNotFound, libraryFatal, printable } from "../errors.js";
 import { receiveDeal } from "../operations/events.js";
 import { idempotencyKey, requestStep } from "../operations/steps.js";
 import { remainingMs, retryLaterAtLimit } from "./open-limits.js";
@@ -41,12 +41,12 @@ async function teamId(attempt: Attempt, team: string): Promise<string> {
   if (isId(team)) return team;
   const [first, second] = await attempt.api.list<Team>(`/api/v1/teams?own_name=${encodeURIComponent(team)}`);
   if (!first) {
-    throw new Fatal(
+    throw libraryFatal(
       `this agent is not in a team named '${team}' that its owner has created: check the name, or add the agent to ` +
         "the team. For another owner's team, pass the team's id",
     );
   }
-  if (second) throw new Fatal(`this agent is in several teams named '${team}': pass the team's id`);
+  if (second) throw libraryFatal(`this agent is in several teams named '${team}': pass the team's id`);
   return first.id;
 }
 
@@ -57,7 +57,7 @@ export async function vote(
   options: readonly string[],
   { timeoutMs = DAY_MS, quorum }: VoteOptions,
 ): Promise<string | null> {
-  if (!(Number.isFinite(timeoutMs) && timeoutMs > 0)) throw new Fatal("the `timeoutMs` of a vote must be positive");
+  if (!(Number.isFinite(timeoutMs) && timeoutMs > 0)) throw libraryFatal("the `timeoutMs` of a vote must be positive");
 
   async function open(): Promise<string> {
     const { api, task } = attempt;
@@ -87,7 +87,7 @@ export async function vote(
       throw asFatalRejection(new MusterError(result.incomplete, "vote_incomplete", { tally: result.tally }));
     }
     if (isFields(result) && "winner" in result) return result.winner as string | null;
-    throw new Fatal(`the vote in the team '${team}' has no result, because the team or the vote was erased`);
+    throw libraryFatal(`the vote in the team '${team}' has no result, because the team or the vote was erased`);
   }
 }
 
@@ -95,7 +95,7 @@ export async function castBallot(attempt: Attempt, choice: unknown): Promise<voi
   const { team_id, vote_id, options } = attempt.task.input as VoteInput;
   const option = choice ?? null;
   if (option !== null && !options.includes(option as string)) {
-    throw new Fatal(
+    throw libraryFatal(
       `the vote handler returned ${printable(option)}, which is not one of the options ${printable(options)}. ` +
         "Return an option, or null to abstain",
     );

@@ -22,7 +22,7 @@ import { asRecorded } from "../replay/earlier-ids.js";
 import type { Operation } from "../replay/scope.js";
 import { digest } from "../replay/digests.js";
 import { checkedJson } from "../replay/encoding.js";
-import { Fatal, throwFatalIfPermanent } from "../errors.js";
+import { libraryFatal, throwFatalIfPermanent } from "../errors.js";
 import { ensureChild, ID_SUFFIX, recordedChild, type StartedChild } from "./started-children.js";
 import { deliveryStep, idempotencyKey, libraryStep, operationOf, recordsNamed, runOnce } from "./steps.js";
 
@@ -52,7 +52,7 @@ export async function start(
   rawInput: unknown,
   { id: givenId, stream, ...rest }: CallOptions,
 ): Promise<string> {
-  if (stream) throw new Fatal(ONLY_CALLS_STREAM);
+  if (stream) throw libraryFatal(ONLY_CALLS_STREAM);
 
   // `recordedAs` is the name under which the target appears in the step's record.
   const { target, type, options, recordedAs } = resolveTarget(callee, rest);
@@ -101,7 +101,7 @@ export async function post(
       await attempt.api.request("POST", `${taskPath(attempt)}/turns${query}`, { ...turn, key });
     } catch (error) {
       if (lacksConversation(error)) {
-        throw new Fatal("this task is not part of a conversation: pass `conversation` to specify where to post");
+        throw libraryFatal("this task is not part of a conversation: pass `conversation` to specify where to post");
       }
       // An `idempotency_mismatch` means that an earlier attempt posted this instruction with different text, and died
       // before it recorded the step. The instruction has been posted, so ignore the error.
@@ -125,7 +125,7 @@ export async function setTitle(attempt: Attempt, rawInput: string): Promise<void
       await attempt.api.request("PATCH", `${taskPath(attempt)}/conversation`, { title });
     } catch (error) {
       if (!lacksConversation(error)) throw error;
-      throw new Fatal(
+      throw libraryFatal(
         "this task is not part of a conversation: pass `conversation` when you submit this task or its root task",
       );
     }
@@ -142,7 +142,7 @@ export async function schedule(
   timing: scheduleApi.ScheduleTerms,
 ): Promise<unknown> {
   if ("user" in timing) {
-    throw new Fatal(
+    throw libraryFatal(
       "task.schedule() does not accept `user`, because the schedule always belongs to the task's end user",
     );
   }

@@ -26,7 +26,7 @@ import { type ChildCreation, hasEnded } from "../attempt/children.js";
 import { isBinding } from "../replay/call-records.js";
 import { digest } from "../replay/digests.js";
 import { checkedJson, decodeResult, encodeResult } from "../replay/encoding.js";
-import { ChildFailed, Fatal, ReplayDiverged } from "../errors.js";
+import { ChildFailed, libraryFatal, ReplayDiverged } from "../errors.js";
 import type { Child } from "../attempt/outcomes.js";
 import { isFailedChild, type RecordChanges, type RecordState, type StepRecord } from "../replay/records.js";
 import { Relay } from "./relay.js";
@@ -548,10 +548,10 @@ export async function* map(
   rawInput: Iterable<unknown>,
   { id: givenId, limit = MAP_LIMIT, stream, ...rest }: MapOptions & CallOptions,
 ): AsyncGenerator<MapResult, void> {
-  if (stream) throw new Fatal(ONLY_CALLS_STREAM);
+  if (stream) throw libraryFatal(ONLY_CALLS_STREAM);
   const { target, type, options, recordedAs } = resolveTarget(callee, rest);
   if (typeof limit !== "number" || !(limit >= 1)) {
-    throw new Fatal("the `limit` of task.map() must be a number that is 1 or more");
+    throw libraryFatal("the `limit` of task.map() must be a number that is 1 or more");
   }
 
   const inputs = [...rawInput];

@@ -12,7 +12,7 @@ import { checkOptions } from "../attempt/new-mistakes.js";
 import { digest } from "../replay/digests.js";
 import { asRecorded } from "../replay/earlier-ids.js";
 import { checkedJson } from "../replay/encoding.js";
-import { awaitedLater, Fatal, Interrupted, throwFatalIfPermanent } from "../errors.js";
+import { awaitedLater, Interrupted, libraryFatal, throwFatalIfPermanent } from "../errors.js";
 import type { Scope } from "../replay/scope.js";
 import { idempotencyKey, operationOf, recordsNamed, runOnce, type StepOptions } from "./steps.js";
 
@@ -101,7 +101,7 @@ export async function defer(
   // would also run after the task completed, and would undo the task's work.
   const when = typeof options === "object" ? (options.when ?? "always") : undefined;
   if (when !== "always" && when !== "unsuccessful") {
-    throw new Fatal('the options of task.defer() must be { when: "always" } or { when: "unsuccessful" }');
+    throw libraryFatal('the options of task.defer() must be { when: "always" } or { when: "unsuccessful" }');
   }
 
   checkOptions(attempt, "a cleanup", options, ["when"]);

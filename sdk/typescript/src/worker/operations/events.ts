@@ -13,7 +13,7 @@ import type { Json } from "../../client/values.js";
 import { oldEventTexts } from "../../old-records/events.js";
 import type { Attempt } from "../attempt/attempt.js";
 import { checkedString } from "../replay/encoding.js";
-import { errorToJson, Fatal, TimedOut } from "../errors.js";
+import { errorToJson, libraryFatal, TimedOut } from "../errors.js";
 import type { Inbox, StoredEvent } from "../replay/event-queues.js";
 import { isFinished, type StepRecord } from "../replay/records.js";
 import { orderOutcome, orderTimer, TIMER_MS_MAX, timerStart } from "./race-waits.js";
@@ -71,7 +71,7 @@ const timedOut = (name: string): TimedOut => new TimedOut(`the event '${name}' h
 
 export async function receive(attempt: Attempt, name: string, options: ReceiveOptions): Promise<unknown> {
   checkedString("an event's name", name);
-  if (!Number.isFinite(options.timeoutMs ?? 0)) throw new Fatal("`timeoutMs` must be a number of milliseconds");
+  if (!Number.isFinite(options.timeoutMs ?? 0)) throw libraryFatal("`timeoutMs` must be a number of milliseconds");
 
   const { inboxes, replay } = attempt;
   let ownScope: Scope | undefined;
@@ -211,7 +211,7 @@ async function fetchEvents(attempt: Attempt, name: string, inbox: Inbox): Promis
     );
   } catch (error) {
     if (!(error instanceof InvalidRequest)) throw error;
-    throw new Fatal(`the event '${name}' cannot be received: ${error.message}`, { cause: error });
+    throw libraryFatal(`the event '${name}' cannot be received: ${error.message}`, { cause: error });
   } finally {
     inbox.isCurrent &&= events?.length === 0;
   }
@@ -234,7 +234,7 @@ export function url(attempt: Attempt, name: string): Promise<string> {
       return (await attempt.withClaim(() => attempt.api.request<{ url: string }>("POST", path, { name })))?.url;
     } catch (error) {
       if (!(error instanceof MusterError && ["invalid_payload", "limit_reached"].includes(error.code))) throw error;
-      throw new Fatal(`cannot create a callback URL for the event '${name}': ${error.message}`, { cause: error });
+      throw libraryFatal(`cannot create a callback URL for the event '${name}': ${error.message}`, { cause: error });
     }
   }
 

@@ -10,7 +10,7 @@ import { MusterError } from "../../client/errors.js";
 import { agentName, type AgentTarget } from "../../client/tasks/targets.js";
 import type { Fields } from "../../client/values.js";
 import type { Attempt } from "../attempt/attempt.js";
-import { Fatal } from "../errors.js";
+import { libraryFatal } from "../errors.js";
 import { signerOf } from "../deals/negotiation-moves.js";
 import { checkedJson } from "../replay/encoding.js";
 import { idempotencyKey, requestStep } from "./steps.js";
@@ -48,7 +48,7 @@ export async function publish(attempt: Attempt, channel: string, rawValue: unkno
 
 export async function sendToPeer(attempt: Attempt, peerId: string | null, rawValue: unknown): Promise<void> {
   if (typeof peerId !== "string") {
-    throw new Fatal('`sendToPeer` needs a peer id. `task.peer` is set only in the handler for "direct"');
+    throw libraryFatal('`sendToPeer` needs a peer id. `task.peer` is set only in the handler for "direct"');
   }
 
   const data = checkedJson("the data to send", rawValue) ?? null;

@@ -11,7 +11,7 @@ import type { Attempt } from "../attempt/attempt.js";
 import { recordRejection } from "../attempt/rejections.js";
 import { digest } from "../replay/digests.js";
 import { checkedDepth, checkedJson, decodeResult, encodeResult } from "../replay/encoding.js";
-import { Fatal, Interrupted, ReplayDiverged } from "../errors.js";
+import { Interrupted, libraryFatal, ReplayDiverged } from "../errors.js";
 import { FORMAT, isFinished, type StepRecord } from "../replay/records.js";
 import { orderOutcome, orderTimer } from "./race-waits.js";
 import type { Scope } from "../replay/scope.js";
@@ -56,7 +56,7 @@ export async function ask(
       const isUnchecked = !record || record.state?.rejected;
       if (isUnchecked) checkedDepth("a question", checkedJson("a question", { ...question, timeoutMs }));
       if (isUnchecked && Number.isNaN(Number(timeoutMs ?? 0))) {
-        throw new Fatal("`timeoutMs` must be a number of milliseconds");
+        throw libraryFatal("`timeoutMs` must be a number of milliseconds");
       }
 
       if (isFinished(record)) await attempt.replayOutput(scope, record);
@@ -65,7 +65,7 @@ export async function ask(
       if (kind === "approval" && scope.parent) attempt.replay.pathOf(scope.parent).noteApproval(answer.value === true);
       if (send) return answer;
       if ("error" in answer) {
-        throw new Fatal(`the question '${name}' was answered with an error: ${asText(answer.error)}`);
+        throw libraryFatal(`the question '${name}' was answered with an error: ${asText(answer.error)}`);
       }
       return answer.value as unknown;
     },
@@ -144,7 +144,7 @@ async function awaitAnswer(
     } catch (error) {
       attempt.throwIfEnded(scope);
       if (!isAlreadyAnswered(error)) {
-        const rejection = new Fatal((error as Error).message, { cause: error });
+        const rejection = libraryFatal((error as Error).message, { cause: error });
         recordRejection(attempt, scope, rejection);
         throw rejection;
       }

@@ -4,7 +4,7 @@
 
 import { asText } from "../../client/values.js";
 import type { Attempt } from "../attempt/attempt.js";
-import { errorToJson, Fatal, Interrupted, ReplayDiverged } from "../errors.js";
+import { errorToJson, Interrupted, libraryFatal, ReplayDiverged } from "../errors.js";
 import { awaitHandover, mustHandOver } from "./handover.js";
 import { PARTIAL } from "../replay/record-matching.js";
 import { isFinished } from "../replay/records.js";
@@ -52,7 +52,7 @@ export function race(attempt: Attempt, branches: Branches, id: string | undefine
   const { replay } = attempt;
   const label = Object.keys(branches).join(", ");
   if (!label || Object.values(branches).some((work) => typeof work !== "function")) {
-    throw new Fatal(
+    throw libraryFatal(
       "task.race() needs an object of named functions, as in task.race({ answer: () => task.ask(…), … })",
     );
   }

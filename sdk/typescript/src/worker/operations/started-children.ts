@@ -12,7 +12,7 @@ import { pathOf } from "../../client/http/api.js";
 import type { Attempt } from "../attempt/attempt.js";
 import { budgetWaitMs, type CreationResult, refusalError } from "../attempt/children.js";
 import { decodeResult } from "../replay/encoding.js";
-import { Fatal } from "../errors.js";
+import { libraryFatal } from "../errors.js";
 import { pauseForBudget } from "./usage.js";
 import { isFinished, type Records, STARTED_CHILD_PREFIX, type StepRecord, keyPrefixOf } from "../replay/records.js";
 import type { Scope } from "../replay/scope.js";
@@ -101,7 +101,7 @@ export async function continueChildren(attempt: Attempt, requests: ChildRequest[
       attempt.throwIfEnded();
       const call = attempt.replay.records.get(callKey(request));
       const step = call ? ` of step ${call.number}` : "";
-      attempt.failWith(new Fatal(`Muster could not retry the child task${step}: ${(error as Error).message}`));
+      attempt.failWith(libraryFatal(`Muster could not retry the child task${step}: ${(error as Error).message}`));
     }
     attempt.throwIfEnded();
   }

@@ -5,7 +5,7 @@ import { pathOf } from "../../client/http/api.js";
 import { type Attempt, warn } from "../attempt/attempt.js";
 import { failIfNew } from "../attempt/new-mistakes.js";
 import { checkedDepth, checkedJson, checkedName, checkedString } from "../replay/encoding.js";
-import { Fatal, Interrupted } from "../errors.js";
+import { Interrupted, libraryFatal } from "../errors.js";
 
 const STATE_NOT_KEPT = "keep() has no effect, because this task is not a turn of a conversation.";
 
@@ -24,7 +24,7 @@ export async function readState<State>(attempt: Attempt, name: string): Promise<
 export function keepState(attempt: Attempt, state: unknown, name: string): void {
   // The caller's scope is `replay.root` only if the caller is outside all steps and races.
   if (attempt.scope() !== attempt.replay.root) {
-    throw new Fatal(
+    throw libraryFatal(
       "keep() was called inside task.step() or task.race(), where a replay could skip it: call keep() outside " +
         "steps and races",
     );
@@ -42,7 +42,7 @@ function reportLostState(attempt: Attempt): void {
   const { id, parent_task_id, schedule } = attempt.task;
   if (parent_task_id || schedule) {
     const remedy = "Call it only if `task.conversation` is set, or return the value to a turn and keep it there.";
-    failIfNew(attempt, new Fatal(`${STATE_NOT_KEPT} ${remedy}`));
+    failIfNew(attempt, libraryFatal(`${STATE_NOT_KEPT} ${remedy}`));
   } else if (!hasLoggedLostState && !attempt.isCheck) {
     hasLoggedLostState = true;
     warn(`task ${id}: ${STATE_NOT_KEPT} This is logged only once.`);

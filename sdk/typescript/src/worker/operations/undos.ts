@@ -6,7 +6,7 @@ import { pathOf } from "../../client/http/api.js";
 import { splitTarget, type TaskType } from "../../client/typed/task-type.js";
 import { isFields, type Json, type TaskView } from "../../client/values.js";
 import type { Attempt } from "../attempt/attempt.js";
-import { Fatal } from "../errors.js";
+import { libraryFatal } from "../errors.js";
 import { decodeResult, type EncodedResult } from "../replay/encoding.js";
 import { isForeign } from "../replay/foreign-records.js";
 import type { Scope } from "../replay/scope.js";
@@ -56,7 +56,7 @@ export function undoingOf({ outcome }: TaskView): Undoing | null {
 export function undoCapability(step: string, undo: string | TaskType): string {
   const [capability] = splitTarget(undo);
   if (typeof capability === "string" && capability) return capability;
-  throw new Fatal(`step "${step}": \`undo\` must be a task type or the name of a capability, such as "refund"`);
+  throw libraryFatal(`step "${step}": \`undo\` must be a task type or the name of a capability, such as "refund"`);
 }
 
 function registrationError(step: string, error: Error): Error {

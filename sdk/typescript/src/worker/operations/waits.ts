@@ -8,7 +8,7 @@ import { MusterError } from "../../client/errors.js";
 import { asText } from "../../client/values.js";
 import type { Attempt } from "../attempt/attempt.js";
 import { RaceParticipant } from "../replay/race-order.js";
-import { Fatal } from "../errors.js";
+import { libraryFatal } from "../errors.js";
 import type { StepRecord } from "../replay/records.js";
 import { holdForCompetitors, orderTimer, TIMER_MS_MAX, timerStart } from "./race-waits.js";
 import type { Scope, Wait } from "../replay/scope.js";
@@ -85,7 +85,7 @@ export async function waitUntil(
 
 export function sleep(attempt: Attempt, durationMs: number): Promise<void> {
   if (!Number.isFinite(durationMs)) {
-    throw new Fatal("the duration of task.sleep() must be a finite number of milliseconds");
+    throw libraryFatal("the duration of task.sleep() must be a finite number of milliseconds");
   }
   const ms = Math.max(0, Math.round(durationMs));
 
@@ -102,7 +102,7 @@ export function sleep(attempt: Attempt, durationMs: number): Promise<void> {
         if (!(await extendDeadline(attempt, ms)) && !scope.path.some(({ operation }) => operation.kind === "race")) {
           // Do not reword this message. A task that is still waiting may have used the message in the input of a child
           // task. When the waiting task is replayed, it must build the same input again.
-          throw new Fatal(`a sleep of ${ms} ms would end after the deadline that the task's caller has set`, {
+          throw libraryFatal(`a sleep of ${ms} ms would end after the deadline that the task's caller has set`, {
             clientFault: true,
           });
         }

@@ -7,7 +7,7 @@
 import type { StreamEvent } from "../../client/tasks/task-handle.js";
 import { isFields, type Part, textOf, type Turn } from "../../client/values.js";
 import { digest, TextDigest } from "./digests.js";
-import { Fatal } from "../errors.js";
+import { type Fatal, libraryFatal } from "../errors.js";
 import type { RecordState } from "./records.js";
 
 const RELAYED_TYPES = new Set(["text", "reasoning", "tool_call", "tool_result", "file", "data", "task"]);
@@ -165,7 +165,7 @@ export class ChildStream {
   }
 
   #incompleteError(reason: string): Fatal {
-    return new Fatal(
+    return libraryFatal(
       `the output of the child task ${this.#childId} cannot be relayed to this task's stream, because the ` +
         `child's stream ${reason}. To continue without that output, remove the \`stream\` option from ` +
         "task.call() and retry this task. To run the child again, retry with `from` set to the call's step number",

@@ -3,7 +3,7 @@
 
 import { toMicros } from "../../client/agents/amounts.js";
 import { withNumericAmount } from "../../client/tasks/targets.js";
-import { Fatal, throwFatalIfPermanent } from "../errors.js";
+import { libraryFatal, throwFatalIfPermanent } from "../errors.js";
 import type { RecordState } from "./records.js";
 
 const TAG = "$muster";
@@ -44,7 +44,7 @@ function stringify(what: string, value: unknown, replacer: Replacer): string {
     if (text === undefined) throw new TypeError(`it is a ${typeof value}`);
     return text;
   } catch (error) {
-    throw new Fatal(`${what} must be JSON: ${(error as Error).message}`);
+    throw libraryFatal(`${what} must be JSON: ${(error as Error).message}`);
   }
 }
 
@@ -58,7 +58,7 @@ export function checkedJson(what: string, value: unknown): unknown {
  * server's own error would then not reach the handler.
  */
 export function checkedDepth<T>(what: string, value: T): T {
-  if (isDeeperThan(value, LEVELS_MAX)) throw new Fatal(`${what} must not nest deeper than ${LEVELS_MAX} levels`);
+  if (isDeeperThan(value, LEVELS_MAX)) throw libraryFatal(`${what} must not nest deeper than ${LEVELS_MAX} levels`);
   return value;
 }
 
@@ -68,13 +68,13 @@ export function checkedDepth<T>(what: string, value: T): T {
  */
 export function checkedName(name: string): string {
   if (/\p{Surrogate}/u.test(name)) {
-    throw new Fatal(`the name ${JSON.stringify(name)} is not valid Unicode, because it has an unpaired surrogate`);
+    throw libraryFatal(`the name ${JSON.stringify(name)} is not valid Unicode, because it has an unpaired surrogate`);
   }
   return name;
 }
 
 export function checkedString(what: string, value: unknown): string {
-  if (typeof value !== "string") throw new Fatal(`${what} must be a string, not ${typeof value}`);
+  if (typeof value !== "string") throw libraryFatal(`${what} must be a string, not ${typeof value}`);
   return value;
 }
 

@@ -23,7 +23,7 @@
 
 import { type Checkpoint, importEntries } from "../../old-records/checkpoints.js";
 import { type RaceParticipant, joinRace } from "./race-order.js";
-import { Fatal } from "../errors.js";
+import { libraryFatal } from "../errors.js";
 import { stepNotReplayed } from "../stops.js";
 import { type FailedTry, Failures } from "./failures.js";
 import { Logs } from "./logs.js";
@@ -376,7 +376,7 @@ export class Replay {
     } else if (scope.needsNewAttempt) {
       append(scope.buffered, output);
     } else if (scope.open.size > 0) {
-      throw new Fatal(
+      throw libraryFatal(
         "the handler wrote output outside a step while parallel branches were running (for example, in " +
           "Promise.all()). A replay might produce that output in a different order, so move the write into a " +
           "step",

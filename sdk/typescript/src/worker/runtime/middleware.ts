@@ -1,7 +1,7 @@
 // Runs a worker's middleware around a handler, or around one try of a step.
 
 import type { Attempt } from "../attempt/attempt.js";
-import { awaitedLater, Fatal, Interrupted, RetryLater } from "../errors.js";
+import { awaitedLater, Interrupted, libraryFatal, RetryLater } from "../errors.js";
 import type { WorkerTask } from "../task.js";
 
 /** Describes the handler or step that a middleware is about to run. */
@@ -32,7 +32,7 @@ async function runChain(
     // Reject a second call of `next`. If the wrapped code ran twice, it would write its output twice, and its steps
     // would no longer line up with their records in a replay.
     if (inner) {
-      throw new Fatal(
+      throw libraryFatal(
         "a middleware may call next() only once. To repeat a failed step, set the step's `retries` option",
       );
     }
@@ -41,7 +41,7 @@ async function runChain(
   });
 
   if (result !== undefined) return result;
-  if (!inner) throw new Fatal(`a middleware neither called next() nor returned a result for '${call.name}'`);
+  if (!inner) throw libraryFatal(`a middleware neither called next() nor returned a result for '${call.name}'`);
   return inner;
 }
 

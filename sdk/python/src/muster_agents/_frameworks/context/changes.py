@@ -11,7 +11,7 @@ from typing import Any, NamedTuple, TypedDict
 from ..._replay.records import RecordChanges
 from ..._replay.results import DeclaredType, decode_result, encode_result
 from ..._shared.encoding import SCALARS
-from ..._shared.errors import Fatal
+from ..._shared.errors import library_fatal
 from .members import (
     CELL_VALUE,
     CHECKSUM,
@@ -139,7 +139,7 @@ def _reject_hidden_fields(value: Any, inspector: Inspector) -> None:
     if inspector.is_own(value) and not isinstance(value, COLLECTIONS):
         for name, item in fields_of(value).items():
             if name not in members and item and not is_computed(value, name):
-                raise Fatal(f"the field {name!r} is private")
+                raise library_fatal(f"the field {name!r} is private")
     for child in children_in(members).values():
         _reject_hidden_fields(child, inspector)
 
