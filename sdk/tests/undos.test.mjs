@@ -4,6 +4,7 @@ import assert from "node:assert/strict";
 import { mock, test } from "node:test";
 import { Conflict } from "../typescript/dist/index.js";
 import { withType } from "../typescript/dist/worker/runtime/consumer.js";
+import { z } from "../typescript/node_modules/zod/index.js";
 import { effects, park, TaskModel } from "./task-model.mjs";
 
 mock.method(console, "warn", () => {});
@@ -112,11 +113,19 @@ test("a typed undo gets its step's result as its input, if the step has finished
   assert.deepEqual(await outputFor({ finished: false }), {});
 });
 
-test("a typed undo runs without an input if its step's result has another type", async () => {
-  const input = { "~standard": { validate: () => ({ issues: [{ message: "not a receipt" }] }) } };
-  const typed = withType((_task, received) => ({ received }), { capability: "refund", input });
+test("a typed undo fails if its step's result has another type, unless it declares no input", async () => {
   const undoing = { finished: true, result: "ch_1" };
-  assert.deepEqual((await new TaskModel({ outcome: { undoing } }).run(typed)).output, {});
+  const endWith = (input) =>
+    new TaskModel({ outcome: { undoing } }).run(withType(() => "refunded", { capability: "refund", input }));
+
+  const receipt = z.object({ paid: z.number() });
+  for (const input of [receipt, receipt.optional()]) {
+    const { error, retry } = await endWith(input);
+    assert.deepEqual([error?.type, retry], ["invalid_input", false]);
+  }
+  for (const input of [undefined, z.void(), z.undefined(), z.null()]) {
+    assert.equal((await endWith(input)).output, "refunded");
+  }
 });
 
 test("a task that parks inside a step reports nothing", async () => {

@@ -188,15 +188,16 @@ test("typed calls in Rust", async (t) => {
   assert.equal(misspelt.code, "invalid_input");
   assert.match(misspelt.message, /Euros.*euros/);
 
-  // A replay gets the same default, and an undo gets its step's result if that has the right type.
+  // A replay gets the same default, and an undo gets its step's result, or fails if that has another type.
   const purchase = await project.client.submit("purchase", {});
   assert.match((await failureOf(purchase)).message, /purchase 1 is sold out/);
-  const undos = await until("the undos have completed", async () => {
+  const undos = await until("the undos have ended", async () => {
     const { cleanups } = await project.get(`/tasks/${purchase.id}/cleanups`);
-    return cleanups.every(({ task_status }) => task_status === "completed") && cleanups;
+    return cleanups.every(({ task_status }) => ["completed", "failed"].includes(task_status)) && cleanups;
   });
   const ended = await Promise.all(undos.map(({ task_id }) => project.get(`/tasks/${task_id}`, project.env.MUSTER_KEY)));
-  assert.deepEqual([ended.length, ended.map(({ output }) => output).filter(Boolean)], [2, [{ paid: 1 }]]);
+  const endings = ended.map(({ output, error }) => error?.type ?? output);
+  assert.deepEqual(new Set(endings), new Set([{ paid: 1 }, "invalid_input"]));
 
   const key = project.env.MUSTER_CLIENT_KEY;
   assert.match(

@@ -69,7 +69,10 @@ def with_type(handler: Handler, task_type: TaskType) -> Handler:
 
     def input_of(task: Task | SyncTask) -> Any:
         if undoing := task.undoing:
-            return decode_input(task_type, to_json(undoing.result)) if undoing.finished else None
+            # The type `None` says that the undo does not need the result.
+            if not undoing.finished or task_type.input_schema == {"type": "null"}:
+                return None
+            return decode_input(task_type, to_json(undoing.result))
 
         records = task._attempt.replay.records
         if len(records) == 0:

@@ -10,6 +10,9 @@ import { filledDefaults, withDefaults } from "../replay/input-defaults.js";
 import type { Attempt } from "./attempt.js";
 import { misspeltFields } from "./misspelt-fields.js";
 
+/** The `type` of a Zod or Valibot schema which says that an undo does not need its step's result. */
+const NO_INPUT_TYPES: unknown[] = ["void", "undefined", "null"];
+
 /** Returns the JSON Schema of the input. It is empty if the schema library cannot supply one. */
 export function inputSchemaOf({ input, inputSchema }: TaskType): Fields {
   try {
@@ -45,5 +48,7 @@ async function decodeAgain(type: TaskType, json: unknown): Promise<unknown> {
 
 /** The input of a typed undo is the result of its step. A schema describes JSON, so it gets the result's JSON form. */
 export function undoInput(type: TaskType, result: unknown): unknown {
-  return type.input ? decodeInput(type, checkedJson("the result of the step to undo", result)) : result;
+  if (!type.input) return result;
+  if (NO_INPUT_TYPES.includes(Reflect.get(type.input, "type"))) return undefined;
+  return decodeInput(type, checkedJson("the result of the step to undo", result));
 }
