@@ -63,9 +63,7 @@ WarningCode = Literal[
     "history_shortened",
     "message_unread",
     "no_progress",
-    "option_ignored",
     "step_input_changed",
-    "tool_repeated",
     "usage_missing",
 ]
 
