@@ -107,6 +107,10 @@ describe("a conversation", () => {
       (await chat.turns()).map(({ parts }) => parts.map(({ type, text }) => `${type}: ${text}`)),
       [["message: At eight", "message: No nuts"], ["message: Outside"]],
     );
+    assert.deepEqual(
+      (await chat.turns()).map(({ parts }) => parts.map(({ unread }) => unread)),
+      [[undefined, true], [true]],
+    );
   });
 
   test("an attempt that completes without a chunk takes back unfinished output, or must say whether it resumes", async () => {

@@ -1,6 +1,7 @@
 // Steering messages reach an agent of the AI SDK before its next request.
 
 import assert from "node:assert/strict";
+import { once } from "node:events";
 import { after, before, test } from "node:test";
 import { Fatal, Worker } from "muster-agents";
 import { currentTask, run } from "muster-agents/ai-sdk";
@@ -110,6 +111,39 @@ test("a check refuses a message before the model gets it", async () => {
   const world = await comparison.onMuster({ ...steered({ isOn: (task) => check(task.text) }), turns: ["one"] });
   assert.deepEqual([world.results, world.failure.message], [[{ failed: "Fatal" }], "refused"]);
   assert.deepEqual(promptsOf(world), [["user: one"]]);
+});
+
+test("a message that a stopped turn did not read reaches the next turn, unless it would skip a check", async () => {
+  for (const [steering, expected, warnings] of [
+    [true, "user: Use tabs.\n\ntwo", []],
+    [() => {}, "user: two", ["history_shortened"]],
+  ]) {
+    async function execute() {
+      const { id, signal } = currentTask();
+      await sender("Use tabs.")();
+      await comparison.server.client.task(id).cancel();
+      if (!signal.aborted) await once(signal, "abort");
+    }
+    const tools = { look: { inputSchema: z.object({}), execute } };
+    const world = await comparison.onMuster({
+      turns: ["one", "two"],
+      script: ({ prompt }) => (prompt.length === 1 ? call("look") : say("Done.")),
+      turn: (world) => world.run(new ToolLoopAgent({ model: world.model, tools }), { steering }),
+    });
+    assert.equal(promptsOf(world).at(-1).at(-1), expected);
+    assert.deepEqual(codesOf(world.outcomes.at(-1).warnings), warnings);
+  }
+});
+
+test("a later turn hides a steering message that the handler read and refused after an answer", async () => {
+  async function turn(world, text, task) {
+    if (text === "two") return world.run({ model: world.model });
+    await task.write("Looking.");
+    await comparison.server.client.task(task.id).send("Use tabs.");
+    for await (const _ of task.messages()) throw new Fatal("refused", { clientFault: true });
+  }
+  const world = await comparison.onMuster({ turns: ["one", "two"], script: () => say("Done."), turn });
+  assert.deepEqual(promptsOf(world), [["user: one", "assistant: Looking.", "user: two"]]);
 });
 
 test("stopWhen counts the steps before an approval too, and an approved tool still runs", async () => {

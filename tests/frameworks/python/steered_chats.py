@@ -11,6 +11,7 @@ from muster_agents import Fatal, TaskFailed
 
 MESSAGES = ["Use tabs.", "Be brief."]
 STEERED = ["user: one", "assistant: ", "tool: looked", "user: Use tabs.\n\nBe brief."]
+UNANSWERED = [*STEERED[:-1], "assistant: [No answer]"]
 PAID = [*STEERED, "assistant: ", "tool: paid"]
 PARTS = ["tool_call", "tool_result", "message", "message", "tool_call", "tool_result", "text"]
 
@@ -93,18 +94,52 @@ def check_retry(comparison, answer):
     chat.assert_delivered_once(chat.server._finish(retry, lambda _: True, {}))
 
 
+def refuse_steering(text):
+    if any(message in text for message in MESSAGES):
+        raise Fatal("refused", client_fault=True)
+
+
 def check_refusal(comparison, answer):
     """`answer` gets the handler's check of a message, instead of the tool `pay`."""
 
-    def check(text):
-        if text != "one":
-            raise Fatal("refused", client_fault=True)
-
     async def checking(world, task, look, _pay):
-        check(task.text)
-        await answer(world, task, look, check)
+        refuse_steering(task.text)
+        await answer(world, task, look, refuse_steering)
 
-    chat = SteeredChat(comparison, checking)
+    chat = SteeredChat(comparison, checking, [call("look"), say("Done.")])
     with pytest.raises(TaskFailed, match="refused"):
         chat.send("one")
     assert chat.prompts == [["user: one"]]
+
+    chat.send("try again")
+    assert chat.prompts[1:] == [[*UNANSWERED, "user: try again"]]
+
+
+def stopped_chat(comparison, answer, check):
+    """Returns a chat whose first turn was stopped during `look`, with unread messages. `answer` also gets `check`."""
+
+    async def stopping(world, task, send_messages, _pay):
+        async def look() -> str:
+            """Looks."""
+            await send_messages()
+            await asyncio.to_thread(comparison.server.client.task(task.id).cancel)
+            await asyncio.sleep(30)
+
+        await answer(world, task, look, check)
+
+    chat = SteeredChat(comparison, stopping, [call("look"), say("Done.")])
+    with pytest.raises(TaskFailed):
+        chat.send("one")
+    return chat
+
+
+def check_unread_messages(comparison, answer):
+    """The next turn's model gets the messages that a stopped turn did not read, unless they would skip a check."""
+    chat = stopped_chat(comparison, answer, True)
+    assert chat.send("go on").warnings == []
+    assert chat.prompts[-1][-1] == f"{STEERED[-1]}\n\ngo on"
+
+    chat = stopped_chat(comparison, answer, refuse_steering)
+    assert [it["code"] for it in chat.send("go on").warnings] == ["history_shortened"]
+    assert chat.prompts[-1][-1] == "user: go on"
+    assert MESSAGES[0] not in str(chat.prompts)

@@ -8,7 +8,16 @@ from langchain.agents.middleware import HumanInTheLoopMiddleware, before_model
 from langgraph.types import interrupt
 from langgraph_support import answering, model_of, sequence
 from scripted_model import say
-from steered_chats import MESSAGES, STEERED, SteeredChat, check_crashes, check_retry
+from steered_chats import (
+    MESSAGES,
+    STEERED,
+    SteeredChat,
+    check_crashes,
+    check_refusal,
+    check_retry,
+    refuse_steering,
+    stopped_chat,
+)
 
 from muster_agents import TaskFailed
 from muster_agents.langgraph import run, steering
@@ -22,6 +31,33 @@ def answer(world, task, look, pay):
 @pytest.mark.parametrize("check", [check_crashes, check_retry])
 def test_the_model_the_stream_and_the_memory_get_each_message_once(comparison, check):
     check(comparison, answer)
+
+
+def answer_checked(world, task, look, check):
+    @before_model
+    def guardrail(state, _runtime):
+        check(state["messages"][-1].text)
+
+    return run(task, create_agent(model_of(world), [look], middleware=[before_model(steering), guardrail]))
+
+
+def test_a_refused_message_stays_hidden(comparison):
+    check_refusal(comparison, answer_checked)
+
+
+def test_the_next_turn_gets_the_messages_that_a_stopped_turn_did_not_read(comparison):
+    chat = stopped_chat(comparison, answer_checked, lambda _text: None)
+    chat.send("go on")
+    assert chat.prompts[-1][-1] == f"{STEERED[-1]}\n\ngo on"
+
+
+def test_a_guardrail_refuses_the_unread_messages_once(comparison):
+    chat = stopped_chat(comparison, answer_checked, refuse_steering)
+    with pytest.raises(TaskFailed, match="refused"):
+        chat.send("go on")
+    chat.send("please")
+    assert chat.prompts[-1][-1] == "user: please"
+    assert MESSAGES[0] not in str(chat.prompts)
 
 
 async def interrupted_steering(state):

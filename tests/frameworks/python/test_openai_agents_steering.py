@@ -8,7 +8,16 @@ from agents.extensions.handoff_filters import remove_all_tools
 from openai_agents_runs import config
 from scripted_model import call, say
 from scripted_responses import ResponsesWorld
-from steered_chats import PAID, STEERED, SteeredChat, check_crashes, check_refusal, check_retry
+from steered_chats import (
+    PAID,
+    STEERED,
+    SteeredChat,
+    check_crashes,
+    check_refusal,
+    check_retry,
+    check_unread_messages,
+    stopped_chat,
+)
 
 from muster_agents import TaskFailed
 from muster_agents.openai_agents import run
@@ -86,10 +95,28 @@ def test_a_handoffs_filter_gets_the_messages(comparison, place):
         assert chat.prompts[-1].count(STEERED[-1]) == (place == "sdk")
 
 
-def test_a_check_refuses_a_message(comparison):
+@pytest.mark.parametrize("case", [check_refusal, check_unread_messages])
+def test_no_message_gets_past_a_check(comparison, case):
     def answer_checked(world, task, look, check):
         return run(
             task, Agent("first", tools=[function_tool(look)]), steering=check, run_config=config(world)
         )
 
-    check_refusal(comparison, answer_checked)
+    case(comparison, answer_checked)
+
+
+def test_an_unread_message_trips_a_guardrail_only_once(comparison):
+    @input_guardrail
+    def no_tabs(_context, _agent, items):
+        return GuardrailFunctionOutput(None, "tabs" in str(items))
+
+    def answer_guarded(world, task, look, _check):
+        agent = Agent("first", tools=[function_tool(look)], input_guardrails=[no_tabs])
+        return run(task, agent, steering=True, run_config=config(world))
+
+    chat = stopped_chat(comparison, answer_guarded, None)
+    with pytest.raises(TaskFailed):
+        chat.send("go on")
+    chat.send("please")
+    assert chat.prompts[-1][-1] == "user: please"
+    assert "tabs" not in str(chat.prompts)

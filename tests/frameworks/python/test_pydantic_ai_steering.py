@@ -6,7 +6,7 @@ import pytest
 from pydantic_ai import Agent, Tool
 from pydantic_ai.models.test import TestModel as FixedModel
 from pydantic_ai_patterns import model
-from steered_chats import SteeredChat, check_crashes, check_refusal, check_retry
+from steered_chats import SteeredChat, check_crashes, check_refusal, check_retry, check_unread_messages
 
 from muster_agents import Worker
 from muster_agents.pydantic_ai import run
@@ -48,8 +48,9 @@ def test_a_late_message_outside_a_conversation_causes_a_warning_unless_the_handl
         assert [warning["code"] for warning in task.get("warnings", ())] == codes
 
 
-def test_a_check_refuses_a_message(comparison):
+@pytest.mark.parametrize("case", [check_refusal, check_unread_messages])
+def test_no_message_gets_past_a_check(comparison, case):
     def answer_checked(world, task, look, check):
         return run(task, Agent(model(world), tools=[look]), steering=check)
 
-    check_refusal(comparison, answer_checked)
+    case(comparison, answer_checked)

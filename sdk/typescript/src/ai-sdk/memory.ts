@@ -8,12 +8,12 @@ import { pathOf } from "../client/http/api.js";
 import type { FilePart } from "../client/tasks/parts.js";
 import { type Attempt, logToTask } from "../worker/attempt/attempt.js";
 import { failIfNew } from "../worker/attempt/new-mistakes.js";
-import { Fatal } from "../worker/errors.js";
+import { libraryFatal } from "../worker/errors.js";
 import { attachmentsOf, attempts, readHistory, type WorkerTask } from "../worker/task.js";
 import { limitDepth } from "./calls.js";
 import { bytesAsBase64, withUrl } from "./files.js";
 import { withFiles, withPlaceholders } from "./file-placeholders.js";
-import { hideRefusedMessage } from "./refused-messages.js";
+import { withoutRefused } from "./refused-messages.js";
 
 type Item = Exclude<ModelMessage["content"], string>[number];
 
@@ -60,7 +60,7 @@ export async function usingMemory<Result>(
     const message =
       `two calls to run() in one turn would overwrite each other's memory '${name}'. Pass a different \`memory\` ` +
       "name to each call, or pass `memory: null`";
-    failIfNew(attempt, new Fatal(message));
+    failIfNew(attempt, libraryFatal(message));
   }
 
   names.add(name);
@@ -98,7 +98,7 @@ export async function readMessages(
   const later =
     inputMessages ??
     withUniqueCallIds(
-      messagesOf(await readHistory(attempt, { after: upto }, attachments, hideRefusedMessage)),
+      messagesOf(await readHistory(attempt, { after: upto }, attachments, (turn) => withoutRefused(attempt, turn))),
       savedMessages,
     );
   const earlier = await withFiles(attachments, savedMessages, files, () => attempt.warn("history_shortened"));

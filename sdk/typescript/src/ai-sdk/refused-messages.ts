@@ -4,10 +4,14 @@
 // A turn counts as refused if it wrote no answer, and the application failed it with a `Fatal` error that has
 // `clientFault`. The message of any other failed turn stays, because the user may refer to it, for example with
 // "try again".
+//
+// If that error comes after an answer, the application may have refused a steering message. So the turn keeps its first
+// message, and loses its steering messages.
 
 import { SYSTEM_ROLES } from "../client/history/normalization.js";
 import { fieldsAt } from "../client/history/reasoning.js";
 import type { Turn } from "../client/values.js";
+import type { Attempt } from "../worker/attempt/attempt.js";
 
 /**
  * The libraries set `clientFault` on two errors of their own, which say nothing about the message: a sleep that does
@@ -15,13 +19,23 @@ import type { Turn } from "../client/values.js";
  */
 const LIBRARY_ERROR_ENDINGS = ["would end after the deadline that the task's caller has set", ", or negotiate a deal"];
 
-export function hideRefusedMessage(turn: Turn): Turn {
-  return wasRefused(turn) ? withoutMessage(turn) : turn;
+/** Hides the refused messages. If the handler checks steering messages, also hides those that it never read. */
+export function withoutRefused(attempt: Attempt, turn: Turn): Turn {
+  if (!failedByRefusal(turn)) return attempt.hasSteeringCheck ? withoutUnread(attempt, turn) : turn;
+
+  const hasAnswer = turn.parts.some(({ type }) => type === "text" || type === "tool_call");
+  return hasAnswer ? { ...turn, parts: turn.parts.filter(({ type }) => type !== "message") } : withoutMessage(turn);
 }
 
-function wasRefused(turn: Turn): boolean {
-  const hasAnswer = turn.parts.some(({ type }) => type === "text" || type === "tool_call");
-  if (turn.status !== "failed" || hasAnswer) return false;
+/** Hides the steering messages that a turn had not read when it was cancelled. */
+function withoutUnread(attempt: Attempt, turn: Turn): Turn {
+  const parts = turn.parts.filter((part) => !(part.type === "message" && part.unread));
+  if (parts.length < turn.parts.length) attempt.warn("history_shortened");
+  return { ...turn, parts };
+}
+
+function failedByRefusal(turn: Turn): boolean {
+  if (turn.status !== "failed") return false;
 
   const { message } = fieldsAt(turn, "error");
   const isFromLibrary = typeof message === "string" && LIBRARY_ERROR_ENDINGS.some((ending) => message.endsWith(ending));

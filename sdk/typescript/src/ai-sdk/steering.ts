@@ -22,6 +22,7 @@ export class Steering {
     this.#run = run;
     this.#check = option === true ? undefined : option;
     run.attempt.hasSteeredAgent = true;
+    if (this.#check) run.attempt.hasSteeringCheck = true;
   }
 
   /** Returns the new messages as one message from the user, which follows `responses`. */

@@ -5,11 +5,16 @@ Otherwise a user could get a message past the application's check by following i
 A turn counts as *refused* if it wrote no answer, and the application failed it with a `Fatal` error that has
 `client_fault`. The message of any other failed turn stays, because the user may refer to it, for example with
 "try again".
+
+If that error comes after an answer, the application may have refused a steering message. So the turn keeps its first
+message, and loses its steering messages.
 """
 
+from .._attempt.attempt import Attempt
 from .._messages.history import without_message
 from .._messages.reasoning import object_at
 from .._shared.documents import Turn
+from .._shared.parts import Part
 
 # The libraries set `client_fault` on two errors of their own, which say nothing about the message: a sleep that
 # does not fit before the deadline, and an unpaid task. The server recognises them by these endings too.
@@ -19,12 +24,16 @@ _LIBRARY_ERROR_ENDINGS = (
 )
 
 
+def is_answer(part: Part) -> bool:
+    return part["type"] in ("text", "tool_call")
+
+
 def has_answer(turn: Turn) -> bool:
-    return any(part["type"] in ("text", "tool_call") for part in turn["parts"])
+    return any(map(is_answer, turn["parts"]))
 
 
-def was_refused(turn: Turn) -> bool:
-    if turn.get("status") != "failed" or has_answer(turn):
+def failed_by_refusal(turn: Turn) -> bool:
+    if turn.get("status") != "failed":
         return False
 
     error = object_at(turn, "error")
@@ -32,5 +41,22 @@ def was_refused(turn: Turn) -> bool:
     return bool(object_at(error, "details").get("client_fault")) and not is_from_library
 
 
-def without_refused(turns: list[Turn]) -> list[Turn]:
-    return [without_message(turn) if was_refused(turn) else turn for turn in turns]
+def without_refused(attempt: Attempt, turns: list[Turn]) -> list[Turn]:
+    """Hides the refused messages. If the handler checks steering messages, also hides those that it never read."""
+    if attempt.has_steering_check:
+        turns = [without_unread(attempt, turn) for turn in turns]
+    return [_without_refused_message(turn) if failed_by_refusal(turn) else turn for turn in turns]
+
+
+def without_unread(attempt: Attempt, turn: Turn) -> Turn:
+    """Hides the steering messages that a turn had not read when it was cancelled."""
+    parts = [part for part in turn["parts"] if not (part["type"] == "message" and part.get("unread"))]
+    if len(parts) < len(turn["parts"]):
+        attempt.warn("history_shortened")
+    return {**turn, "parts": parts}
+
+
+def _without_refused_message(turn: Turn) -> Turn:
+    if not has_answer(turn):
+        return without_message(turn)
+    return {**turn, "parts": [part for part in turn["parts"] if part["type"] != "message"]}

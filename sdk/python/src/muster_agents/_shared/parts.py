@@ -128,10 +128,15 @@ class TaskPart(_TaskFields):
     id: str
 
 
-class MessagePart(_Common):
+class _MessageFields(_Common, total=False):
+    unread: bool
+
+
+class MessagePart(_MessageFields):
     """A steering message that the handler has read.
 
-    A steering message is user input that was sent while the task was running.
+    A steering message is user input that was sent while the task was running. The history of a cancelled turn also
+    has the messages that the handler did not read. Their `unread` field is true.
     """
 
     type: Literal["message"]

@@ -19,15 +19,16 @@ from langgraph.pregel import Pregel
 from .._attempt.attempt import Attempt
 from .._attempt.new_mistakes import fail_if_new
 from .._frameworks.memories import log_missing_memory, reject_nested_memory
-from .._frameworks.refused_messages import without_refused
+from .._frameworks.refused_messages import failed_by_refusal, is_answer, without_refused
 from .._frameworks.state_files import StateFiles
 from .._messages.exchanges import NO_MESSAGE
 from .._messages.history import History, openai_file, without_message
 from .._messages.reasoning import object_at
 from .._operations.task_files import history_of, read_turns
-from .._shared.documents import Turn
-from .._shared.errors import Fatal, make_fatal
+from .._shared.documents import Message, Turn
+from .._shared.errors import library_fatal, make_fatal
 from .._shared.option_names import inapplicable_option
+from .._shared.parts import Part
 from .._shared.values import Object
 from .._worker.task import Task
 from ._messages import messages_in
@@ -87,7 +88,7 @@ class Memory:
                 self._reject_lost_state("its input contains assistant messages")
                 name = None
         elif name in self._names_in_use:
-            raise Fatal(
+            raise library_fatal(
                 f"two calls to run() in one turn cannot both have memory={name!r}, because they would overwrite "
                 "each other's saved state. Pass a different `memory` name to each call"
             )
@@ -129,7 +130,7 @@ class Memory:
                 f"the graph's state would not be saved for the next turn, because {reason}. To save the state, pass "
                 "a unique `memory` name to run(). Otherwise, pass `memory=None`"
             )
-            fail_if_new(self._task._attempt, Fatal(message))
+            fail_if_new(self._task._attempt, library_fatal(message))
 
     def _reject_foreign_state(self, name: str) -> None:
         if self._thread and self._saved_state.get("thread", self._thread) != self._thread:
@@ -143,7 +144,7 @@ class Memory:
                 f"a different `memory` name to run() for each graph. If you have only changed the graph, pass "
                 f"memory={name!r}"
             )
-            fail_if_new(self._task._attempt, Fatal(message))
+            fail_if_new(self._task._attempt, library_fatal(message))
 
     def _may_be_other_unnamed_graph(self) -> bool:
         """All graphs of `create_agent` have the same nodes, so only their fields and tools tell them apart."""
@@ -176,7 +177,7 @@ class Memory:
     async def conversation(self) -> Object:
         """Returns the default input, which has the messages that the graph's state lacks."""
         self._turns = self._turns or await read_turns(self._task._attempt, after=self.upto)
-        turns = _without_rejected(self._turns)
+        turns = _input_turns(self._task._attempt, self._turns)
         if not self._has_earlier_messages:
             return {"messages": self._history_of(turns).openai()}
         history = self._unseen_history(turns)
@@ -235,7 +236,7 @@ class Memory:
 
 async def subgraph_input(attempt: Attempt) -> Object:
     """Returns the default input of a graph that runs inside a node, and therefore has no memory."""
-    turns = _without_rejected(await read_turns(attempt, after=None))
+    turns = _input_turns(attempt, await read_turns(attempt, after=None))
     return {"messages": history_of(attempt, turns).openai()}
 
 
@@ -243,9 +244,44 @@ def _failed_by_blocking(turn: Turn) -> bool:
     return object_at(turn, "error").get("type") == _BLOCKED_ERROR_TYPE
 
 
-def _without_rejected(turns: list[Turn]) -> list[Turn]:
+def _input_turns(attempt: Attempt, turns: list[Turn]) -> list[Turn]:
     """Hides the messages that the application has refused, or that have failed in `PIIMiddleware`."""
-    return [without_message(turn) if _failed_by_blocking(turn) else turn for turn in without_refused(turns)]
+    turns = without_refused(attempt, turns)
+    return _with_steering_moved(
+        [without_message(turn) if _failed_by_blocking(turn) else turn for turn in turns]
+    )
+
+
+def _with_steering_moved(turns: list[Turn]) -> list[Turn]:
+    """Joins the unanswered steering messages of unfinished turns to the message of the next turn that counts.
+
+    A graph's guardrail checks the last message, and may not have seen these yet. If it refuses the joined message,
+    they are hidden with it.
+    """
+    result: list[Turn] = []
+    waiting: list[Message] = []
+    for turn in turns:
+        if failed_by_refusal(turn) or _failed_by_blocking(turn):
+            result.append(turn)
+            waiting = []
+        elif turn is turns[-1] or turn["status"] == "completed":
+            result.append({**turn, "context": [*(turn["context"] or []), *waiting]})
+            waiting = []
+        else:
+            unanswered = _unanswered_steering(turn)
+            result.append({**turn, "parts": [part for part in turn["parts"] if part not in unanswered]})
+            waiting += [{"role": "user", "parts": [part]} for part in unanswered]
+    return result
+
+
+def _unanswered_steering(turn: Turn) -> list[Part]:
+    messages: list[Part] = []
+    for part in turn["parts"]:
+        if is_answer(part):
+            messages.clear()
+        elif part["type"] == "message" and "parent" not in part:
+            messages.append(part)
+    return messages
 
 
 def _has_answers(input: Any) -> bool:

@@ -13,7 +13,7 @@ from typing import Any
 from agents import Agent, InputGuardrailTripwireTriggered, ItemHelpers, RunResult
 
 from .._frameworks.memories import SavedMemory
-from .._frameworks.refused_messages import has_answer, without_refused
+from .._frameworks.refused_messages import has_answer, without_refused, without_unread
 from .._frameworks.state_files import SavedState, StateFiles
 from .._messages.exchanges import NO_MESSAGE, Exchange
 from .._messages.files import File
@@ -157,7 +157,7 @@ class Memory:
         return [agent for agent in reachable_agents(self._agent) if agent.name == name]
 
     def _items_of(self, turns: list[Turn]) -> list[Any]:
-        history = history_of(self._task._attempt, without_refused(turns))
+        history = history_of(self._task._attempt, without_refused(self._task._attempt, turns))
         exchanges = history.exchanges(self._accepts_file)
         calls = [call for exchange in exchanges for call in exchange.calls]
         # Give a call a new id if a saved call already has its id. Otherwise the SDK would send only one of
@@ -175,10 +175,13 @@ def _without_rejected(task: Task, turns: list[Turn], rejected_ids: list[str]) ->
     """Removes the messages that an input guardrail rejected, and the unanswered messages before them.
 
     The guardrail checked all of those messages together, so any of them could make it reject later turns too.
+    That includes the unread steering messages of the turn before them.
     """
     result_turns: list[Turn] = []
     is_rejected = False
     for turn in reversed(turns):
+        if is_rejected:
+            turn = without_unread(task._attempt, turn)
         was_rejected = _was_rejected(turn) or turn["id"] in rejected_ids
         is_rejected = was_rejected or (is_rejected and _is_unanswered(turn))
         if is_rejected and not was_rejected and turn["id"] != task.id:

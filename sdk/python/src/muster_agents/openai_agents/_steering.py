@@ -74,6 +74,7 @@ def _user_item(text: str) -> Any:
 class Steering:
     def __init__(self, steps: Steps, view: View, option: SteeringOption) -> None:
         steps.task._attempt.has_steered_agent = True
+        steps.task._attempt.has_steering_check |= callable(option)
         self._steps = steps
         self._view = view
         self._option = option

@@ -64,7 +64,7 @@ async def read_conversation(
     """Returns the messages that were saved under a name, and the exchanges of the turns since then."""
     state: _State = await memory.read(has_own_input=False) if memory else {}
     turns = await read_turns(task._attempt, files.attachments, after=state.get("upto"))
-    history = history_of(task._attempt, without_refused(turns))
+    history = history_of(task._attempt, without_refused(task._attempt, turns))
     await files.load(state)
     saved_messages = ai.ModelMessagesTypeAdapter.validate_python(state.get("messages", []))
     return files.restored(saved_messages), history.exchanges()

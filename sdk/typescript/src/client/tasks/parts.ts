@@ -68,9 +68,10 @@ export type DataPart = Common & { type: "data"; name: string; data: Json; transi
 export type TaskPart = Common & { type: "task"; id: string; status?: string; task_id?: string | undefined };
 /**
  * A steering message that the handler has read. A steering message is user input that was sent while the task was
- * running.
+ * running. The history of a cancelled turn also has the messages that the handler did not read. Their `unread` field is
+ * true.
  */
-export type MessagePart = Common & { type: "message"; id: string; text: string };
+export type MessagePart = Common & { type: "message"; id: string; text: string; unread?: boolean };
 /** A part that carries output in the format of another protocol, such as an AG-UI event. */
 export type RawPart = Common & { type: "raw"; protocol: string; event: Json };
 /**

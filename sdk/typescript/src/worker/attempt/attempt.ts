@@ -20,7 +20,7 @@ import type { Fields, Part, TaskView } from "../../client/values.js";
 import { Children } from "./children.js";
 import { now, serverOffsetMs } from "./clock.js";
 import { checkedName } from "../replay/encoding.js";
-import { awaitedLater, Fatal, Interrupted, ReplayDiverged } from "../errors.js";
+import { awaitedLater, Interrupted, libraryFatal, ReplayDiverged } from "../errors.js";
 import { earlierIdsOf } from "../replay/earlier-ids.js";
 import { Inboxes } from "../replay/event-queues.js";
 import { foreignRecordError } from "../replay/foreign-records.js";
@@ -70,7 +70,6 @@ export type WarningCode =
   | "history_shortened"
   | "message_unread"
   | "no_progress"
-  | "option_ignored"
   | "step_input_changed"
   | "summary_unusable"
   | "usage_missing";
@@ -135,6 +134,8 @@ export class Attempt {
   readonly messageIds = new Set<string | undefined>();
   /** Whether the handler has run an AI agent that reads steering messages. */
   hasSteeredAgent = false;
+  /** Whether the handler has passed a function that checks those messages. */
+  hasSteeringCheck = false;
   /** True if the task's end user was chosen by another owner's agent that `takes_work_from` does not list. */
   readonly hasUntrustedUser: boolean;
   /** The application's own handler function, which tells the AI SDK adapter what variables belong to this attempt. */
@@ -712,7 +713,7 @@ export class Attempt {
 
     // Fail the task explicitly. Throwing `Fatal` from an event listener would end the process.
     return this.stop(
-      new Fatal(
+      libraryFatal(
         "a callback wrote output, but Muster cannot determine which step the output belongs to. Inside " +
           "the step, wrap the callback with Node's AsyncResource.bind()",
       ),
