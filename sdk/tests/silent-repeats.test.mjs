@@ -130,7 +130,7 @@ test("a step that gets the result of other arguments is reported unless it has a
   assert.deepEqual(model.warnings, [{ code: "step_input_changed", subject: "save" }]);
 });
 
-test("a message that differs only in the id of a retry is not reported", async () => {
+test("a retry's message may differ only in the task's id", async () => {
   const model = new TaskModel();
   const order = (euros) => (task) => task.publish("room", { text: `order ${task.id}`, euros });
   await model.run(order(5));
@@ -140,8 +140,7 @@ test("a message that differs only in the id of a retry is not reported", async (
   assert.deepEqual(model.warningCodes, []);
 
   model.retry();
-  await model.run(order(6));
-  assert.deepEqual(model.warningCodes, ["step_input_changed"]);
+  assert.equal((await model.run(order(6))).error.type, "replay_diverged");
 });
 
 test("a retry reports a step's new arguments unless only the task's id differs", async () => {

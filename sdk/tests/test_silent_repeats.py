@@ -214,16 +214,21 @@ class SilentRepeats(HandlerTest):
         await self.endings(with_type(update, TaskType("update", Patch)), 2)
         self.assertEqual(self.effects[0], self.effects[1])
 
-    async def test_a_typed_undo_runs_without_an_input_if_the_result_has_another_type(self):
+    async def test_a_typed_undo_fails_if_the_result_has_another_type(self):
         async def refund(task, order):
             self.effects.append(order and order.number)
 
-        for result in ({"number": 7}, "ch_1"):
-            task = StoredTask()
-            undoing = {"step": "charge", "key": "k", "finished": True, "result": result}
-            task.view["outcome"] = {"task_id": "order", "status": "failed", "undoing": undoing}
-            await task.attempt(with_type(refund, TaskType("refund", Order)))
-        self.assertEqual(self.effects, [7, None])
+        async def ending(input_type, **fields):
+            undoing = {"step": "charge", "key": "k", **fields}
+            task = StoredTask(outcome={"task_id": "order", "status": "failed", "undoing": undoing})
+            return await task.attempt(with_type(refund, TaskType("refund", input_type)))
+
+        self.assertEqual(await ending(Order, finished=True, result="ch_1"), "invalid_input")
+        self.assertEqual(await ending(Order | None, finished=True, result="ch_1"), "invalid_input")
+        await ending(Order, finished=True, result={"number": 7})
+        await ending(Order, finished=False)
+        await ending(None, finished=True, result="ch_1")
+        self.assertEqual(self.effects, [7, None, None])
 
     async def test_a_field_that_the_input_s_schema_lacks_is_not_stored(self):
         class Job(pydantic.BaseModel, extra="allow"):
@@ -264,7 +269,7 @@ class SilentRepeats(HandlerTest):
         self.assertEqual(await self.task.attempt(order), "complete")
         self.assertEqual((self.effects, self.task.warnings), (["same", 1, 1], ["step_input_changed"]))
 
-    async def test_a_message_that_differs_only_in_the_id_of_a_retry_is_not_reported(self):
+    async def test_a_retry_s_message_may_differ_only_in_the_task_s_id(self):
         async def order(task):
             await task.publish("room", {"text": f"order {task.id}", "euros": euros})
 
@@ -279,7 +284,7 @@ class SilentRepeats(HandlerTest):
 
         euros = 6
         retry = retry.retried("fourth")
-        self.assertEqual((await retry.attempt(order), retry.warnings), ("complete", ["step_input_changed"]))
+        self.assertEqual(await retry.attempt(order), "replay_diverged")
 
     async def test_a_retry_reports_a_step_s_new_arguments_unless_only_the_task_s_id_differs(self):
         async def order(task):

@@ -1,8 +1,8 @@
 // How every library refunds and disputes a task. fleet-cases.mjs describes the instructions.
 
 import assert from "node:assert/strict";
+import { until } from "../../harness/server.mjs";
 import { doing, PLAN, resultOf, trying } from "./market.mjs";
-import { warningsOf } from "./project.mjs";
 
 const DRAW = { task: "draw", price: "4", disputes: true };
 
@@ -64,11 +64,13 @@ export const REFUND_CASES = {
     await market.openGate("a");
     // The replay passes another amount, which must not lead to further refunds.
     await Promise.all([seller.worker(DRAW, { ...PLAN, script: [refundTwice("0.5")] }), buyer.worker(PLAN)]);
+    const hold = await until("the task is held", async () => (await apology.get()).hold);
+    assert.equal(hold.step, `refund ${poor}`);
+    await seller.worker(DRAW, { ...PLAN, script: [refundTwice("1")] });
 
     const [first, second, rejected] = await resultOf(apology);
     assert.deepEqual([first, second], ["1", "1"]);
     assert.match(rejected.error, /at most 2/);
-    assert.deepEqual(await warningsOf(apology), ["step_input_changed"]);
     await complaint.notify("refunded");
     assert.deepEqual(await resultOf(complaint), [null, "open", null, "withdrawn"]);
     assert.deepEqual([...(await buyer.money()), ...(await seller.money())], ["14", "0", "26", "0"]);

@@ -20,6 +20,7 @@ const SIGNED_GREETING = [GREETING, step("sign")];
 /** A worker parks a task at once for a wait of this length. */
 const LONG_MS = 2_200;
 
+const timed = (instruction, timer = "late") => ["race", ["done", [instruction]], [timer, [["sleep", 600_000]]]];
 const streamed = (...script) => ["hire", "child", { to: "script", stream: true }, script];
 
 /** Returns the first part that fits, as a live reader gets it. */
@@ -66,6 +67,20 @@ export const REPLAY_CASES = {
     await assert.rejects(task.retry(), { code: "invalid_payload", message: /from/ });
   },
 
+  async "a refund inside a race or a map keeps the order from being shipped too"(projects) {
+    const project = await projects.withWorker();
+    const refunds = [
+      timed(noting("refund")),
+      ["catch", [timed(noting("refund", ["fatal", "no answer"]))], []],
+      ["map", [[["value", "refund"]]], 1],
+    ];
+    for (const refund of refunds) {
+      const task = await project.submit([["rethrow", [SHIP], [refund]]]);
+      await assertStopped(task, "step_after_failure");
+      assert.equal(project.notes(task).filter((note) => note === "ship").length, 1);
+    }
+  },
+
   async "a retry whose child succeeds need not reach the notification of the child's failure"(projects) {
     const project = await projects.withWorker();
     const notify = ["stepWith", { name: "notify", reversesNothing: true }, [["note", "notify"]]];
@@ -83,6 +98,10 @@ export const REPLAY_CASES = {
     const task = await project.submit([noting("charge"), ["rethrow", [SHIP], [notify]]]);
     await task.result();
     assert.deepEqual([project.notes(task), await warningsOf(task)], [["charge", "ship", "notify", "ship"], []]);
+
+    const raced = await project.submit([["first", [timed(notify), ["retry", 0]]], noting("ship")]);
+    await raced.result();
+    assert.deepEqual(project.notes(raced), ["notify", "ship"]);
   },
 
   async "a retry need not reach such a step inside another step, also in a later attempt"(projects) {
@@ -380,6 +399,54 @@ export const HOLD_CASES = {
     await Promise.all(tasks.map((task) => task.result()));
     assert.deepEqual(project.notes(...tasks).sort(), [...tasks.map(() => "after"), "charge"]);
     assert.equal((await project.children(tasks[0])).length, 1);
+  },
+
+  async "a changed race or message holds its task before an effect is repeated or lost"(projects) {
+    const project = await projects.fresh();
+    const child = ["call", "script", []];
+    const tasks = await parkedBeforeDeploy(project, [
+      [["byRelease", [timed(noting("charge"))], [timed(noting("charge"), "too late")]]],
+      [["byRelease", [timed(child)], [child]]],
+      [["byRelease", [["publish", "news", "old"]], [["publish", "news", "new"]]]],
+    ]);
+
+    const deployed = await project.worker(NEW_RELEASE);
+    const holds = await Promise.all(tasks.map(holdOf));
+    assert.deepEqual(
+      holds.map(({ step }) => step),
+      ["done, late", "done, late", "publish to news"],
+    );
+
+    await rollBack(project, deployed);
+    await Promise.all(tasks.map((task) => task.result()));
+    assert.deepEqual(project.notes(tasks[0]), ["charge", "after"]);
+    assert.equal((await project.children(tasks[1])).length, 1);
+  },
+
+  async "a retry goes no further than a message whose data has changed"(projects) {
+    const project = await projects.withWorker({ strict: true });
+    // The task publishes in its second attempt, and its retry does so in the first.
+    async function retryPublishing(text) {
+      const inRetry = [
+        ["once", text, [["retry", 0]]],
+        ["publish", "news", text],
+      ];
+      const task = await project.submit([
+        [
+          "first",
+          inRetry,
+          [
+            ["publish", "news", "old"],
+            ["fatal", "no"],
+          ],
+        ],
+      ]);
+      await failureOf(task);
+      return task.retry();
+    }
+
+    await (await retryPublishing("old")).result();
+    await assert.rejects((await retryPublishing("new")).result(), /publish to news.* would replace/);
   },
 
   async "other text before a question inside a finished step or race holds the task"(projects) {

@@ -2,31 +2,10 @@
 
 import assert from "node:assert/strict";
 import { Client } from "muster-agents/client";
-import { BEGAN, begin, ONE_SLOT, openGate, replayed, step } from "./long-running.mjs";
-import { failureOf, warningsOf } from "./project.mjs";
+import { BEGAN, begin, openGate, step } from "./long-running.mjs";
+import { warningsOf } from "./project.mjs";
 
 export const WARNING_CASES = {
-  async "a message whose data changes in a replay or a retry is not sent again, with a warning"(projects) {
-    const project = await projects.withWorker(ONE_SLOT);
-    const publish = (text) => ["publish", "news", text];
-    const changed = await replayed(project, [["first", [publish("old")], [publish("new")]]]);
-    await changed.result();
-    assert.deepEqual(await warningsOf(changed), ["step_input_changed"]);
-
-    // The task publishes in its second attempt, and its retry does so in the first.
-    async function warningsOfRetry(text) {
-      const inRetry = [["once", text, [["retry", 0]]], publish(text)];
-      const task = await project.submit([["first", inRetry, [publish("old"), ["fatal", "no"]]]]);
-      await failureOf(task);
-      const retry = await task.retry();
-      await retry.result();
-      return warningsOf(retry);
-    }
-
-    assert.deepEqual(await warningsOfRetry("old"), []);
-    assert.deepEqual(await warningsOfRetry("new"), ["step_input_changed"]);
-  },
-
   async "a state that a child keeps fails the child, and one outside any conversation is logged"(projects) {
     const project = await projects.fresh();
     const worker = await project.worker();

@@ -1,6 +1,6 @@
 // G1, G3 and G5 between agents: messages, publications, negotiations and votes happen once, and end with their task.
 
-import { BALLOT, FLOOR, orphansIn } from "../lib/scenario.mjs";
+import { BALLOT, FLOOR, idIn, nameOf, orphansIn } from "../lib/scenario.mjs";
 import { violation } from "./history.mjs";
 
 const NAMES = { message: "a message", publish: "a publication", vote: "a vote", call: "a negotiation" };
@@ -28,7 +28,7 @@ export function* duplicates(history) {
   const plainRetries = history.all("retry").filter(({ created }) => created).length - repeats;
   for (const op of history.operations.filter(({ kind }) => kind in NAMES)) {
     const runs = [...history.tasks.values()].filter((task) => task.handler === op.handler && !task.retry_of).length;
-    const own = seen.filter((one) => one.op === op.id);
+    const own = seen.filter((one) => one.op && idIn(one.op) === op.id);
     const distinct = own.filter((one) => own.find(({ id }) => id === one.id) === one);
     // A retry also replaces a negotiation that has expired. A crash does not.
     const expired = distinct.slice(0, -1).filter(({ status }) => op.kind === "call" && status === "expired").length;
@@ -55,8 +55,9 @@ export function* messages(history) {
     else if (status !== (last.type === "returned" ? "acknowledged" : "rejected"))
       yield violation("G3 a message's status is not its handler's outcome", end, `${op}: ${status}`);
   }
-  for (const { op } of resultsOf(history, "publish")) {
-    if (!history.all("publish").some((one) => one.op === op)) yield violation("G3 a publication was lost", end, op);
+  for (const { op, release } of resultsOf(history, "publish")) {
+    const data = nameOf(history.operation(op), release);
+    if (!history.all("publish").some((one) => one.op === data)) yield violation("G3 a publication was lost", end, op);
   }
 }
 

@@ -32,6 +32,8 @@ function patternsOf({ pick, maybe, between }, make) {
         () => [make("group", { change: "rename", body: [step(), wait()] })],
         () => [make("all", { body: [step({ change: "rename", byId: true }), step()] }), wait()],
       ),
+    changedRace: () => [make("race", { change: "rename", body: [call(), make("sleep", { days: 1 })] }), wait()],
+    publication: () => [make("publish", { change: "reword" }), wait()],
     addition: () =>
       oneOf(
         () => [step({ change: "add" }), step(), wait()],
@@ -77,8 +79,9 @@ export function addDifferences(dice, setup, plain, family) {
   let count = flatten(handler).length;
   const make = (kind, fields) => ({ id: `${kind}${(count += 1)}`, kind, ...fields });
   const patterns = patternsOf(dice, make)[family];
-  // Every replay reports its usage again, so no budget would be enough for the work.
-  const names = Object.keys(patterns).filter((name) => name !== "usage" || !setup.ifSpent);
+  // Every replay reports its usage again, so no budget would be enough for the work. Only a market reads publications.
+  const isLeftOut = { usage: setup.ifSpent, publication: !setup.seller };
+  const names = Object.keys(patterns).filter((name) => !isLeftOut[name]);
 
   for (let left = dice.pick([1, 1, 2]); left > 0; left -= 1) {
     const operations = patterns[dice.pick(names)]();

@@ -89,7 +89,7 @@ export const differsByRelease = ({ change, reference }) => Boolean(change) || re
 export const dependsOnClock = ({ kind, reference }) => kind !== "step" && ["time", "date"].includes(reference);
 export const hasDefault = ({ change }) => change === "timeout" || change === "default";
 
-/** The name of a step, or the prompt of a question, in the release "old" or "new". */
+/** The name of a step, the prompt of a question or the data of a publication, in the release "old" or "new". */
 export function nameOf({ id, change }, release) {
   return release === "new" && (change === "rename" || change === "reword") ? `${id}/new` : id;
 }
@@ -246,6 +246,12 @@ function receiving({ id, days, raced }) {
   return [["race", taker, timer], receive];
 }
 
+/** A race is known by its branches, so a renamed one gets a further branch, which never wins. */
+function racing({ id, name, body }) {
+  const branches = body.map((op) => [`${op.id}/branch`, script([op])]);
+  return ["race", ...branches, ...(name ? [[name, [["receive", id]]]] : [])];
+}
+
 const SCRIPTS = {
   step: (op) => [step(op)],
   group: (op) => [["stepWith", stepOptionsOf(op), [["effect", op.id], ...script(op.body)]]],
@@ -258,7 +264,7 @@ const SCRIPTS = {
   hold: (op) => [holding(op)],
   moved: () => [["moved"]],
   all: ({ body }) => [["all", ...body.map((op) => script([op]))]],
-  race: ({ body }) => [["race", ...body.map((op) => [`${op.id}/branch`, script([op])])]],
+  race: (op) => [racing(op)],
   call: (op) => [calling(op)],
   start: (op) => [op.reference ? ["refer", "start", op.reference, handlerScript(op)] : ["start", handlerScript(op)]],
   map: ({ body, limit = 1, reference }) => [
@@ -283,7 +289,7 @@ const SCRIPTS = {
   // A charge that would pass the maximum is refused, and the handler goes on without it.
   charge: ({ id, amount }) => [["catch", [["watch", `${id}/paid`, [["charge", amount]]]], []]],
   message: ({ id }) => [["send", SELLER_DID, "note", id]],
-  publish: ({ id }) => [["publish", CHANNEL, id]],
+  publish: ({ id, name = id }) => [["publish", CHANNEL, name]],
   vote: ({ id }) => [["vote", TEAM, id, { options: ["no", BALLOT], timeoutMs: VOTE_MS }]],
 };
 

@@ -33,7 +33,7 @@ import { type Cleanup, defer, type DeferOptions, outcomeOf, type TaskOutcome } f
 import { listFormatFor } from "../old-records/message-lists.js";
 import { earlierIdsOf } from "./replay/earlier-ids.js";
 import { checkedDepth, checkedJson, checkedString } from "./replay/encoding.js";
-import { awaitedLater, Fatal } from "./errors.js";
+import { awaitedLater, libraryFatal } from "./errors.js";
 import { receive, type ReceiveOptions, type TaskEvent, url } from "./operations/events.js";
 import type { Peer } from "../client/channels/events.js";
 import { discover, peers, publish, send, senderOf, sendToPeer } from "./operations/messaging.js";
@@ -590,7 +590,7 @@ export interface WorkerTask<Input = Json> {
   ) => Promise<Option | null>;
   /**
    * Transfers the amount from the task's client to the worker's agent. A replay does not charge again. If it passes a
-   * different amount, the task gets the warning `step_input_changed`.
+   * different amount, it does not match, and goes no further.
    *
    * The client limits the total of a task's charges with the `up_to` option. `task.charge` throws `Fatal` if a charge
    * would exceed that limit.
@@ -608,7 +608,7 @@ export interface WorkerTask<Input = Json> {
 function checkedPart(value: unknown): Part {
   const part = checkedJson("a part", value);
   if (!isFields(part) || typeof part.type !== "string" || part.type === "step") {
-    throw new Fatal(
+    throw libraryFatal(
       "a part must be an object with a `type` field. The type must not be 'step', because that type is " +
         "reserved for task.step()",
     );
@@ -726,7 +726,7 @@ export function createWorkerTask(attempt: Attempt): WorkerTask<unknown> {
       if (typeof work !== "function") {
         // Do not reword this message. A task that is still waiting may have used the message in the input of a child
         // task. When the waiting task is replayed, it must build the same input again.
-        throw new Fatal(`step "${options.name}" needs a function, not the result of calling it`);
+        throw libraryFatal(`step "${options.name}" needs a function, not the result of calling it`);
       }
       return awaitedLater<never>(
         handlerStep(attempt, options, attempt.transport.stepMocks?.get(options.name) ?? work, args),

@@ -4,6 +4,7 @@ from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
 from .._attempt.attempt import Attempt
+from .._replay.record_matching import changed_effect_error
 from .._rest import refunds
 from .._shared.encoding import checked_str
 from .._shared.marketplace import Dispute, Refund
@@ -34,7 +35,8 @@ async def refund(attempt: Attempt, task_id: str, raw_amount: Amount | None, key:
     # find the record, and would refund again.
     made = await _payment_step(attempt, "refund", task_id, post, key)
     if amount is not None and amount != made["amount"]:
-        attempt.warn("step_input_changed", f"refund {task_id}")
+        attempt.fail_with(changed_effect_error(f"refund {task_id}"))
+        attempt.raise_if_ended()
     return made
 
 

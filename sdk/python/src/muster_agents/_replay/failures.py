@@ -10,6 +10,7 @@ before the failed step.
 """
 
 import inspect
+import re
 from collections import defaultdict, deque
 from collections.abc import Iterable
 from dataclasses import dataclass
@@ -20,6 +21,7 @@ from .scope import Scope
 
 # The most errors that are examined in the chain of causes of one error.
 _CHAIN_MAX = 100
+_FIRST_PULL = re.compile(r"/pull#1$")
 
 
 class Blame(NamedTuple):
@@ -49,10 +51,6 @@ def _group_name(record: Record) -> str:
     cases apart.
     """
     return f"call {record['name']}" if record["kind"] == "call" else stem_of(record["key"])
-
-
-def _may_reverse_work(record: Record) -> bool:
-    return record["kind"] in ("step", "call") and not state_of(record).get("reverses_nothing")
 
 
 def _causing(cause: BaseException, failures: list[_Failure]) -> list[_Failure]:
@@ -222,13 +220,20 @@ class Failures:
     def _note_optional_steps(self, outer: Scope) -> None:
         """Lets the next try skip the last steps if they reverse nothing, because they may be in an `except` block."""
         for record in reversed(self._records.children_of(outer.key)):
-            if _may_reverse_work(record):
+            if self._may_reverse_work(record):
                 return
-            if record["kind"] == "step" and not state_of(record).get("optional"):
+            has_steps = record["kind"] == "step" or self._records.has_effect(record)
+            if has_steps and not state_of(record).get("optional"):
                 self._records.put(record["key"], {"state": {**state_of(record), "optional": True}})
 
+    def _may_reverse_work(self, record: Record) -> bool:
+        """A race stands for the steps and calls inside it."""
+        if record["kind"] in ("race", "branch"):
+            return any(map(self._may_reverse_work, self._records.children_of(record["key"])))
+        return record["kind"] in ("step", "call") and not state_of(record).get("reverses_nothing")
+
     def _completed_after(self, blamed: Iterable[_Failure]) -> list[Record]:
-        """Returns the steps and calls that completed after one of the failures."""
+        """Returns the steps, calls and races that completed after one of the failures."""
         failed_names = set()
         # Maps a parent record's number to the index of the first operation that began after the parent
         # received the error. Each parent has its own index, because a parallel branch may begin operations
@@ -243,10 +248,12 @@ class Failures:
                 )
 
         later: list[Record] = []
-        for index, record in enumerate(map(self._records.get, self._begun_keys)):
+        for index, key in enumerate(self._begun_keys):
+            # A `task.map` has no record of its own, so its first child stands for it.
+            record = self._records.get(_FIRST_PULL.sub("/call:0#1", key))
             if (
                 record.get("status") == "completed"
-                and _may_reverse_work(record)
+                and self._may_reverse_work(record)
                 and index >= first_index_after_error[record.get("parent")]
                 and _group_name(record) not in failed_names
             ):
@@ -254,7 +261,7 @@ class Failures:
         return later
 
     def _failed_after(self, blamed: Iterable[_Failure], failures: list[_Failure]) -> list[Record]:
-        """Returns the failed steps that began after a blamed failure of another name in the same scope."""
+        """Returns the failed steps and races that began after a blamed failure of another name in the same scope."""
         first_by_parent: dict[Scope | None, tuple[int, str]] = {}
         for failure in blamed:
             if failure.operations_begun is not None:
@@ -264,11 +271,11 @@ class Failures:
 
         later: list[Record] = []
         for scope in (failure.scope for failure in failures):
-            if scope.operation.kind == "step" and scope.parent in first_by_parent:
+            if scope.operation.kind in ("step", "race") and scope.parent in first_by_parent:
                 first_index, name = first_by_parent[scope.parent]
                 record = self._records.get(scope.key)
                 is_later = self._index_by_key[scope.key] >= first_index
-                if is_later and _may_reverse_work(record) and _group_name(record) != name:
+                if is_later and self._may_reverse_work(record) and _group_name(record) != name:
                     later.append(record)
         return later
 

@@ -10,7 +10,6 @@ Steps that charge money or send a message (*effects*) have stricter rules, becau
 
 import math
 from collections import Counter, deque
-from collections.abc import Iterator
 from itertools import pairwise
 
 from .._shared.errors import ReplayDiverged
@@ -44,8 +43,6 @@ class RecordMatcher:
         # alone. If a later operation has one of these digests, the guess may have been wrong, so the task
         # fails.
         self._blocked_digests: set[str] = set()
-        # Whether every operation so far began at a predictable moment, after the previous one had ended.
-        self._is_sequential = True
         # The name of a charge or message that matched no record, and was therefore made in this attempt.
         self._new_effect_name = ""
         # Whether any recorded operation began before the previous one had ended.
@@ -87,7 +84,6 @@ class RecordMatcher:
         `has_fixed_start` is true if the operation begins right after another operation began or ended.
         """
         self.is_unordered |= self._open_count > 0 and not has_fixed_start
-        self._is_sequential &= self._open_count == 0 and has_fixed_start
         self._open_count += 1
         if digest:
             self._digest_counts[digest] += 1
@@ -206,15 +202,9 @@ class RecordMatcher:
             self._is_reordered |= match is not expected
             return self._use(match["key"])
 
-        # Sequential code begins its operations in the same order as before, so this position's record should
-        # still be free. But an earlier operation may have taken it, if that operation's arguments changed and
-        # happened to match. The earlier operation then left its own record unused, so use that one instead.
-        if self._is_sequential and f"{self._stem}#{position}" in self._used_keys:
-            expected = next(self._unused_records(), expected)
-
-        # No record has these arguments, but the calls seem to be in their original order. Assume that only
-        # the arguments changed, and use the record at this position instead of repeating the effect.
-        if expected and not self.is_unordered and (self._is_sequential or not self._is_reordered):
+        # No record has these arguments, but the calls seem to be in their original order. An unfinished record
+        # then keeps its idempotency key. With a finished one, the caller checks whether the arguments may differ.
+        if expected and not self.is_unordered and not self._is_reordered:
             if not has_waited and not self.is_decided:
                 return ""
             self._has_ignored_digest = True
@@ -238,10 +228,8 @@ class RecordMatcher:
         """Returns the completed records that a new charge or message of this attempt may duplicate."""
         if not self._new_effect_name:
             return []
-        return [record for record in self._unused_records() if record["status"] == "completed"]
-
-    def _unused_records(self) -> Iterator[Record]:
-        return (record for key, record in self._recorded.items() if key not in self._used_keys)
+        unused = (record for key, record in self._recorded.items() if key not in self._used_keys)
+        return [record for record in unused if record["status"] == "completed"]
 
     def _key_in_any_order(self, position: int, digest: str, name: str) -> str:
         # Different steps can share a partial digest. Without positions, their results could be swapped.
@@ -285,6 +273,10 @@ def _ambiguous_steps_error(name: str, problem: str) -> ReplayDiverged:
         f"the steps named {name!r} {problem}: give each step an id, or pass each step different arguments",
         name,
     )
+
+
+def changed_effect_error(name: str) -> ReplayDiverged:
+    return _repeated_effect_error(name, "would replace")
 
 
 def _repeated_effect_error(name: str, problem: str) -> ReplayDiverged:

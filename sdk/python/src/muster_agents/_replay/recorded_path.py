@@ -138,6 +138,7 @@ class RecordedPath:
             for record in (earlier, later)
         }
         self.has_overlapped = bool(self._parallel_names)
+        self._stored = stored
         self._name_start = len(scope_key) + 1
         # The records that the try must still reach, by key.
         self._expected: dict[str, Record] = {}
@@ -240,12 +241,8 @@ class RecordedPath:
         return None
 
     def skipped_effects(self) -> list[Record]:
-        """Returns the steps and calls that the try has yet to reach, and that have or may have had an effect."""
-        return [
-            record
-            for record in self._expected.values()
-            if record["kind"] in ("step", "call") and record["status"] != "caught"
-        ]
+        """Returns the records that the try has yet to reach, and that have or may have had an effect."""
+        return [record for record in self._expected.values() if self._stored.has_effect(record)]
 
     def is_other_item(self, name: str, digest: str | None) -> bool:
         """Returns whether a new step is one of several parallel ones, and has other arguments than each unreached one.

@@ -250,6 +250,12 @@ class Records:
             for inner in self.children_of(key)
         )
 
+    def has_effect(self, record: Record) -> bool:
+        """Returns whether the record, or one inside it, is a step or a call that has or may have had an effect."""
+        if record["kind"] in ("step", "call") and (record["status"] == "completed" or is_open(record)):
+            return True
+        return any(map(self.has_effect, self.children_of(record["key"])))
+
     def with_stem(self, stem: str) -> list[Record]:
         return [self._by_key[key] for key in self._by_stem.get(stem, ())]
 

@@ -9,10 +9,10 @@ import { InvalidRequest } from "../../client/errors.js";
 import type { Amount } from "../../client/tasks/options.js";
 import type { Attempt } from "../attempt/attempt.js";
 import { checkedAmount } from "../replay/encoding.js";
-import { asFatalRejection, Fatal } from "../errors.js";
+import { asFatalRejection, type Fatal, libraryFatal } from "../errors.js";
 import { isFinished, ROOT } from "../replay/records.js";
 import { orderStep } from "../operations/race-waits.js";
-import { replayOutcome, requestOperation, retryOrThrow, warnIfInputChanged } from "../operations/steps.js";
+import { replayOutcome, requestOperation, retryOrThrow, checkInput } from "../operations/steps.js";
 
 /** Whether the agent submitted this task to itself. Such a task is free, because an agent cannot pay itself. */
 const isOwnTask = ({ task }: Attempt): boolean => task.client_agent_id === task.provider_agent_id;
@@ -32,7 +32,7 @@ export function requirePrice(attempt: Attempt, price: bigint): void {
 
   const escrowed = task.escrow === "held" ? toMicros(task.price ?? 0) : 0n;
   if (escrowed === 0n) {
-    throw new Fatal(
+    throw libraryFatal(
       `the price of '${task.capability}' is ${toDecimal(price)}, but this task has ${toDecimal(escrowed)} ` +
         `in escrow: submit the task with a price of ${toDecimal(price)}, or negotiate a deal`,
       { clientFault: true },
@@ -63,7 +63,7 @@ export async function charge(attempt: Attempt, rawAmount: Amount): Promise<void>
 
   await attempt.operation(operation, async (scope, record) => {
     if (isFinished(record)) {
-      warnIfInputChanged(attempt, operation, record);
+      checkInput(attempt, operation, record);
       return replayOutcome(attempt, scope, record);
     }
 

@@ -5,6 +5,7 @@ import * as requests from "../../client/agents/refunds.js";
 import type { Dispute } from "../../client/values.js";
 import type { Attempt } from "../attempt/attempt.js";
 import { idempotencyKey, requestStep } from "../operations/steps.js";
+import { changedEffectError } from "../replay/record-matching.js";
 
 export async function refund(
   attempt: Attempt,
@@ -19,7 +20,7 @@ export async function refund(
   const made = await requestStep(attempt, step, post);
 
   if (options.amount !== undefined && toMicros(options.amount, "a refund") !== toMicros(made.amount)) {
-    attempt.warn("step_input_changed", step.name);
+    attempt.stop(changedEffectError(step.name));
   }
   return made;
 }

@@ -16,12 +16,13 @@ import { awaitNewAttempt, goOn } from "../attempt/path-checks.js";
 import { recordedError } from "../attempt/rejections.js";
 import { asRecorded, earlierIdsOf, withEarlierIds } from "../replay/earlier-ids.js";
 import { isExactCopy, serializeError } from "../replay/error-copies.js";
+import { changedEffectError } from "../replay/record-matching.js";
 import { digest, digestOfArguments } from "../replay/digests.js";
 import { checkedJson, decodeResult, type EncodedResult, encodeResult } from "../replay/encoding.js";
 import {
   errorToJson,
-  Fatal,
   isFatal,
+  libraryFatal,
   ReplayDiverged,
   Retry,
   RetryLater,
@@ -111,7 +112,7 @@ export function operationOf(
   args: unknown[],
 ): Operation {
   if (!(Number.isInteger(retries) && retries >= 0 && backoffMs >= 0 && timeoutMs > 0)) {
-    throw new Fatal(
+    throw libraryFatal(
       `step "${name}": \`retries\` and \`backoffMs\` must be 0 or more, and \`timeoutMs\` must be positive`,
     );
   }
@@ -175,7 +176,7 @@ export async function step(
   const checked = async (): Promise<unknown> => {
     const value = await run();
     const { issue } = await validateSchema(schema, decodeResult(encodeResult(`the result of step "${name}"`, value)));
-    if (issue) throw new Fatal(`the result of step "${name}" does not match its schema: ${issue.reason}`);
+    if (issue) throw libraryFatal(`the result of step "${name}" does not match its schema: ${issue.reason}`);
     return value;
   };
 
@@ -248,8 +249,11 @@ interface RunOptions extends Partial<StepOptions> {
   capabilityOfUndo?: string | undefined;
 }
 
-/** Warns if a step without an id got the finished record of other arguments, because of its position. */
-export function warnIfInputChanged(attempt: Attempt, operation: Operation, record: StepRecord, args?: unknown[]): void {
+/**
+ * Warns if a step without an id got the finished record of other arguments, because of its position. A charge or a
+ * message would be lost, so it ends the attempt instead. Records of an old format allowed that change.
+ */
+export function checkInput(attempt: Attempt, operation: Operation, record: StepRecord, args?: unknown[]): void {
   const { recognition, digest, earlierDigests, formerName, label } = operation;
   if (recognition !== "step" || record.digest === undefined || earlierDigests?.includes(record.digest)) return;
   // The author has declared that the step under the former name did this work, whatever its arguments.
@@ -261,6 +265,8 @@ export function warnIfInputChanged(attempt: Attempt, operation: Operation, recor
   for (const earlierId of earlierIdsOf(task)) {
     if (args && record.digest === digestOfArguments(args, { replacement: [task.id, earlierId] })) return;
   }
+  if (operation.isEffect && attempt.replay.records.formatAt(record.key) >= 2)
+    attempt.stop(changedEffectError(record.name));
   attempt.warn("step_input_changed", record.name);
 }
 
@@ -278,7 +284,7 @@ export function runOnce(
     const { handlerArguments, onReplayed } = options;
     if (options.reversesNothing) scope.state.reverses_nothing = true;
     if (isFinished(record)) {
-      if (handlerArguments || operation.isEffect) warnIfInputChanged(attempt, operation, record, handlerArguments);
+      if (handlerArguments || operation.isEffect) checkInput(attempt, operation, record, handlerArguments);
       if (!onReplayed) return replayOutcome(attempt, scope, record);
 
       const result = await replayOutcome(attempt, scope, record);
@@ -531,6 +537,6 @@ async function storeKey(attempt: Attempt, scope: Scope): Promise<string> {
 
 export function currentStep(attempt: Attempt, method: string): Scope {
   const scope = attempt.scope();
-  if (!scope.parent) throw new Fatal(`task.${method}() can only be called inside a step`);
+  if (!scope.parent) throw libraryFatal(`task.${method}() can only be called inside a step`);
   return scope;
 }

@@ -47,8 +47,6 @@ function failuresBehind(cause: unknown, outer: Scope, failures: Failure[]): Fail
   return found;
 }
 
-const mayReverseWork = (record: StepRecord): boolean => isWork(record) && !record.state?.reverses_nothing;
-
 /** What the next try of a handler or step must know about the try that has failed. */
 export interface FailedTry {
   /**
@@ -191,9 +189,10 @@ export class Failures {
   /** Lets the next try skip the last steps if they reverse nothing, because they may be in a `catch` block. */
   #flagOptionalSteps(outer: Scope): void {
     for (const record of this.#records.inside(outer.key).reverse()) {
-      if (mayReverseWork(record)) return;
+      if (this.#mayReverseWork(record)) return;
       const { key, kind, state } = record;
-      if (kind === "step" && !state?.optional) this.#records.put(key, { state: { ...state, optional: true } });
+      const hasSteps = kind === "step" || this.#records.hasEffect(record);
+      if (hasSteps && !state?.optional) this.#records.put(key, { state: { ...state, optional: true } });
     }
   }
 
@@ -217,13 +216,14 @@ export class Failures {
     for (const [index, key] of this.#startedKeys.entries()) {
       // A `task.map` has no record of its own, so its first child stands for it.
       const record = this.#records.get(key.replace(/\/pull#1$/, "/call:0#1"));
-      const followsFailure = record && index >= (firstFailureByParent.get(record.parent) ?? Infinity);
-      if (followsFailure && this.#hasDoneWork(record) && !failedLoopIds.has(loopIdOf(record))) cleanups.push(record);
+      if (record?.status !== "completed") continue;
+      const followsFailure = index >= (firstFailureByParent.get(record.parent) ?? Infinity);
+      if (followsFailure && this.#mayReverseWork(record) && !failedLoopIds.has(loopIdOf(record))) cleanups.push(record);
     }
     return cleanups;
   }
 
-  /** Returns the last failed step that began after an unhandled failure of another name in the same scope. */
+  /** Returns the last failed step or race that began after an unhandled failure of another name in the same scope. */
   #lastFailedAfter(unhandled: Failure[], failures: Failure[]): StepRecord | undefined {
     const firstByParent = new Map<Scope | undefined, { endedAt: number; key: string }>();
     for (const { scope, endedAt = Infinity } of unhandled) {
@@ -231,19 +231,18 @@ export class Failures {
       if (isFirst) firstByParent.set(scope.parent, { endedAt, key: scope.key });
     }
 
-    const last = failures.findLast(({ scope: { parent, operation, key, state } }) => {
-      const first = firstByParent.get(parent);
-      if (!first || operation.kind !== "step" || state.reverses_nothing) return false;
+    const last = failures.findLast(({ scope: { parent, key } }) => {
+      const [first, record] = [firstByParent.get(parent), this.#records.get(key)];
+      if (!first || !record || !["step", "race"].includes(record.kind) || !this.#mayReverseWork(record)) return false;
       return Number(this.#indexByKey.get(key)) >= first.endedAt && keyPrefixOf(key) !== keyPrefixOf(first.key);
     });
     return last && this.#records.get(last.scope.key);
   }
 
-  /** Whether the record is of a completed step or call that may reverse work, or of a race that contains one. */
-  #hasDoneWork(record: StepRecord): boolean {
-    if (record.status !== "completed") return false;
-    if (record.kind !== "race" && record.kind !== "branch") return mayReverseWork(record);
-    return this.#records.inside(record.key).some((inner) => this.#hasDoneWork(inner));
+  /** A race stands for the steps and calls inside it. */
+  #mayReverseWork(record: StepRecord): boolean {
+    if (record.kind !== "race" && record.kind !== "branch") return isWork(record) && !record.state?.reverses_nothing;
+    return this.#records.inside(record.key).some((inner) => this.#mayReverseWork(inner));
   }
 
   /** Moves a scope's mark back to the first operation that started inside the scope at or after `index`. */

@@ -28,11 +28,6 @@ export class RecordMatcher {
   /** Whether an operation has taken the record at its position although the arguments differed. */
   #hasMatchedByPosition = false;
   /**
-   * Whether the operations of this name have run strictly in sequence. That requires two things: none of them
-   * overlapped, and none started after an unrecorded delay such as I/O.
-   */
-  #isSequential = true;
-  /**
    * Set if an effect (a step that pays or sends something) matched no record, and so really ran in this attempt. The
    * value is the effect's name.
    */
@@ -87,7 +82,6 @@ export class RecordMatcher {
    */
   begin(isStartDeterministic: boolean, digest?: string): number {
     this.isUnordered ||= this.#openCount > 0 && !isStartDeterministic;
-    this.#isSequential &&= this.#openCount === 0 && isStartDeterministic;
     this.#openCount += 1;
     if (digest) this.#countByDigest.set(digest, (this.#countByDigest.get(digest) ?? 0) + 1);
     this.#startedCount += 1;
@@ -185,21 +179,16 @@ export class RecordMatcher {
 
   /** Like `keyOfStep`, but for a charge or a message. Effects with equal arguments may take each other's records. */
   keyOfEffect(position: number, digest: string, name: string, hasWaited: boolean): string | undefined {
-    let recordAtPosition = this.#recordAt(position);
+    const recordAtPosition = this.#recordAt(position);
     const match = recordAtPosition?.digest === digest ? recordAtPosition : this.#match(digest);
     if (match) {
       this.#isReordered ||= match !== recordAtPosition;
       return this.#take(match.key);
     }
 
-    // An earlier operation may already have taken the record at this position. If the operations run one after another,
-    // the two cannot have swapped places. So the earlier operation's arguments must have changed, and it matched this
-    // record by coincidence. Its own record is then still unmatched, so use that record here.
-    if (this.#isSequential && this.#takenKeys.has(`${this.keyPrefix}#${position}`)) {
-      [recordAtPosition] = this.#unmatchedRecords();
-    }
-    // No record has these arguments, but the order can be trusted. Assume that only the arguments have changed.
-    if (recordAtPosition && !this.isUnordered && (this.#isSequential || !this.#isReordered)) {
+    // No record has these arguments, but the order can be trusted. An unfinished record then keeps its idempotency
+    // key. With a finished one, the caller checks whether the arguments may differ.
+    if (recordAtPosition && !this.isUnordered && !this.#isReordered) {
       if (!hasWaited && !this.isDecided) return undefined;
       this.#hasMatchedByPosition = true;
       this.#suspectDigests.add(recordAtPosition.digest ?? "");
@@ -223,11 +212,10 @@ export class RecordMatcher {
 
   /** Returns the completed records that a new charge or message of this attempt may duplicate. */
   unmatchedEffects(): StepRecord[] {
-    return this.#newEffect ? this.#unmatchedRecords().filter(({ status }) => status === "completed") : [];
-  }
-
-  #unmatchedRecords(): StepRecord[] {
-    return [...this.#recordsByKey.values()].filter(({ key }) => !this.#takenKeys.has(key));
+    if (!this.#newEffect) return [];
+    return [...this.#recordsByKey.values()].filter(
+      ({ key, status }) => status === "completed" && !this.#takenKeys.has(key),
+    );
   }
 
   #keyInAnyOrder(position: number, digest: string, name: string, isInterchangeable: boolean): string {
@@ -276,6 +264,8 @@ function orderError(name: string, problem: string): ReplayDiverged {
     name,
   );
 }
+
+export const changedEffectError = (name: string): ReplayDiverged => repeatedEffectError(name, "would replace");
 
 function repeatedEffectError(name: string, problem: string): ReplayDiverged {
   return new ReplayDiverged(

@@ -93,7 +93,10 @@ export class RecordedPath {
   readonly #begunCounts = new Map<string, number>();
   #begunCount = 0;
 
+  readonly #records: Records;
+
   constructor(records: Records, scopeKey: string) {
+    this.#records = records;
     const siblings = records
       .inside(scopeKey)
       .filter(
@@ -149,7 +152,7 @@ export class RecordedPath {
     return this.#unreachedEffects.size > 0;
   }
 
-  /** The steps and calls that this try has yet to reach, and that have or may have had an effect. */
+  /** The records that this try has yet to reach, and that have or may have had an effect. */
   skippedEffects(): MapIterator<StepRecord> {
     return this.#unreachedEffects.values();
   }
@@ -245,10 +248,10 @@ export class RecordedPath {
   }
 
   #expect(record: StepRecord): void {
-    const { key, kind, status, digest } = record;
+    const { key, kind, digest } = record;
     this.#expectedKeys.add(key);
     this.#unreached.set(key, record);
-    if (isWork(record) && status !== "caught") this.#unreachedEffects.set(key, record);
+    if (this.#records.hasEffect(record)) this.#unreachedEffects.set(key, record);
     if (kind === "step") this.#stepsByWork.getOrInsert(`${pathNameOf(record)} ${digest}`, []).push(key);
   }
 

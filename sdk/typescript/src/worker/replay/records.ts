@@ -300,6 +300,12 @@ export class Records {
     return this.inside(key).some((inner) => isDone(inner) || this.hasCompletedWork(inner.key));
   }
 
+  /** Whether the record, or one inside it, is a step or a call that has or may have had an effect. */
+  hasEffect(record: StepRecord): boolean {
+    if (isWork(record) && (record.status === "completed" || isOpen(record))) return true;
+    return this.inside(record.key).some((inner) => this.hasEffect(inner));
+  }
+
   withKeyPrefix(keyPrefix: string): StepRecord[] {
     return this.#lookUp(this.#byKeyPrefix.get(keyPrefix));
   }
