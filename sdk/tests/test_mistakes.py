@@ -139,9 +139,14 @@ class Mistakes(HandlerTest):
         def fail(error):
             raise error
 
+        @dataclasses.dataclass
+        class SoldOut(Fatal):
+            item: str
+
         wrapped = Declined()
         make_fatal(wrapped)
         for call, is_shared in [
+            (lambda _: fail(SoldOut("tea")), True),
             (lambda task: task.step("reserve", fail, Fatal("sold out")), True),
             (lambda _: fail(Retry(1, "busy")), True),
             (lambda _: fail(ValueError("the password is wrong")), False),

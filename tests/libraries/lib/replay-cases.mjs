@@ -71,6 +71,7 @@ export const REPLAY_CASES = {
     const project = await projects.withWorker();
     const refunds = [
       timed(noting("refund")),
+      timed(["note", "refund"]),
       ["catch", [timed(noting("refund", ["fatal", "no answer"]))], []],
       ["map", [[["value", "refund"]]], 1],
     ];
@@ -404,9 +405,12 @@ export const HOLD_CASES = {
   async "a changed race or message holds its task before an effect is repeated or lost"(projects) {
     const project = await projects.fresh();
     const child = ["call", "script", []];
+    const outrun = (timer) => ["race", ["slow", [["call", "script", [WAIT]]]], [timer, [["sleep", LONG_MS]]]];
     const tasks = await parkedBeforeDeploy(project, [
       [["byRelease", [timed(noting("charge"))], [timed(noting("charge"), "too late")]]],
       [["byRelease", [timed(child)], [child]]],
+      [["byRelease", [timed(["note", "mail"])], [timed(["note", "mail"], "too late")]]],
+      [["byRelease", [outrun("early")], [outrun("soon")]]],
       [["byRelease", [["publish", "news", "old"]], [["publish", "news", "new"]]]],
     ]);
 
@@ -414,7 +418,7 @@ export const HOLD_CASES = {
     const holds = await Promise.all(tasks.map(holdOf));
     assert.deepEqual(
       holds.map(({ step }) => step),
-      ["done, late", "done, late", "publish to news"],
+      ["done, late", "done, late", "done, late", "slow, early", "publish to news"],
     );
 
     await rollBack(project, deployed);

@@ -55,9 +55,14 @@ export function* messages(history) {
     else if (status !== (last.type === "returned" ? "acknowledged" : "rejected"))
       yield violation("G3 a message's status is not its handler's outcome", end, `${op}: ${status}`);
   }
-  for (const { op, release } of resultsOf(history, "publish")) {
-    const data = nameOf(history.operation(op), release);
-    if (!history.all("publish").some((one) => one.op === data)) yield violation("G3 a publication was lost", end, op);
+  for (const { op, release, index } of resultsOf(history, "publish")) {
+    // A run that was interrupted may have sent its own data under the same key.
+    const earlier = history.all("begun", "returned").filter((line) => line.op === op && line.index < index);
+    const hasReturned = (line) => earlier.some((one) => one.type === "returned" && one.release === line.release);
+    const releases = [release, ...earlier.filter((line) => !hasReturned(line)).map((line) => line.release)];
+    const data = releases.map((one) => nameOf(history.operation(op), one));
+    if (!history.all("publish").some((one) => data.includes(one.op)))
+      yield violation("G3 a publication was lost", end, op);
   }
 }
 

@@ -227,10 +227,10 @@ class Failures:
                 self._records.put(record["key"], {"state": {**state_of(record), "optional": True}})
 
     def _may_reverse_work(self, record: Record) -> bool:
-        """A race stands for the steps and calls inside it."""
-        if record["kind"] in ("race", "branch"):
-            return any(map(self._may_reverse_work, self._records.children_of(record["key"])))
-        return record["kind"] in ("step", "call") and not state_of(record).get("reverses_nothing")
+        """A race stands for the work inside it."""
+        if self._records.is_work(record):
+            return not state_of(record).get("reverses_nothing")
+        return any(map(self._may_reverse_work, self._records.children_of(record["key"])))
 
     def _completed_after(self, blamed: Iterable[_Failure]) -> list[Record]:
         """Returns the steps, calls and races that completed after one of the failures."""

@@ -250,9 +250,15 @@ class Records:
             for inner in self.children_of(key)
         )
 
+    def is_work(self, record: Record) -> bool:
+        """Returns whether the record is of a step, of a call, or of a race's winner that ran only its own code."""
+        if record["kind"] == "branch":
+            return record["status"] == "completed" and not self.children_of(record["key"])
+        return record["kind"] in ("step", "call")
+
     def has_effect(self, record: Record) -> bool:
-        """Returns whether the record, or one inside it, is a step or a call that has or may have had an effect."""
-        if record["kind"] in ("step", "call") and (record["status"] == "completed" or is_open(record)):
+        """Returns whether the record, or one inside it, is of work that has or may have had an effect."""
+        if self.is_work(record) and record["status"] not in ("caught", "failed", "pending"):
             return True
         return any(map(self.has_effect, self.children_of(record["key"])))
 

@@ -176,6 +176,13 @@ def as_library_error(error: _Deliberate) -> _Deliberate:
     return error
 
 
+def hide_unless_flagged(error: Exception) -> Exception:
+    """Hides the message of a `Fatal` or `Retry` from other owners, unless the error is known to be the handler's."""
+    if isinstance(error, Fatal | Retry):
+        vars(error).setdefault("_is_for_client", False)
+    return error
+
+
 def library_fatal(message: str, client_fault: bool = False) -> Fatal:
     """Creates the library's own `Fatal`. Another owner reads the message only if it is at fault."""
     error = Fatal(message, client_fault=client_fault)
@@ -199,6 +206,7 @@ def make_fatal(error: Exception) -> None:
     if not isinstance(error, Fatal):
         attributes = {"__module__": original_class.__module__}
         error.__class__ = type(original_class.__name__, (original_class, Fatal), attributes)
+        hide_unless_flagged(error)
 
 
 @contextmanager
@@ -264,14 +272,13 @@ def describe_failure(error: BaseException, step: str | None) -> TaskError:
 def _is_for_client(error: BaseException) -> bool:
     """A handler writes the message of a `Fatal` or `Retry` for the task's client.
 
-    Their constructors set the flag, and a step's record stores it. An error that got its class from `make_fatal`
-    or from an older record has no flag.
+    Their constructors set the flag, so that a step's record stores it. A subclass may skip those constructors.
     """
     if isinstance(error, TypeMismatch):
         return error.is_own_input
     if isinstance(error, MusterError | NoDeal | ReplayDiverged | StrictStop):
         return False
-    return isinstance(error, Fatal | Retry) and vars(error).get("_is_for_client") is True
+    return isinstance(error, Fatal | Retry) and vars(error).get("_is_for_client", True) is True
 
 
 def error_class(status: int, code: str) -> type[MusterError]:

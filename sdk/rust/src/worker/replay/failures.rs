@@ -79,15 +79,14 @@ fn repetition_name(record: &Record) -> String {
     }
 }
 
-/// A race stands for the steps and calls inside it.
+/// A race stands for the work inside it.
 fn may_reverse_work(records: &Records, record: &Record) -> bool {
-    match record.kind {
-        RecordKind::Step | RecordKind::Call => !record.state.reverses_nothing,
-        RecordKind::Race | RecordKind::Branch => records
-            .inside(&record.key)
-            .any(|inner| may_reverse_work(records, inner)),
-        _ => false,
+    if records.is_work(record) {
+        return !record.state.reverses_nothing;
     }
+    records
+        .inside(&record.key)
+        .any(|inner| may_reverse_work(records, inner))
 }
 
 /// Keeps a failed step from running again after a cleanup, if that attempt died before it could end

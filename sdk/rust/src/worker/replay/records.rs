@@ -450,12 +450,26 @@ impl Records {
         })
     }
 
-    /// Returns whether the record, or one inside it, is a step or a call that has or may have had an
-    /// effect.
+    /// Returns whether the record is of a step, of a call, or of a race's winner that ran only its own
+    /// code.
+    pub fn is_work(&self, record: &Record) -> bool {
+        match record.kind {
+            RecordKind::Step | RecordKind::Call => true,
+            RecordKind::Branch => {
+                record.status == RecordStatus::Completed
+                    && self.inside(&record.key).next().is_none()
+            }
+            _ => false,
+        }
+    }
+
+    /// Returns whether the record, or one inside it, is of work that has or may have had an effect.
     pub fn has_effect(&self, record: &Record) -> bool {
-        let is_work = matches!(record.kind, RecordKind::Step | RecordKind::Call);
-        let stands = record.status == RecordStatus::Completed || record.status.is_open();
-        (is_work && stands) || self.inside(&record.key).any(|inner| self.has_effect(inner))
+        use RecordStatus::{Caught, Failed, Pending};
+
+        let stands = !matches!(record.status, Caught | Failed | Pending);
+        (stands && self.is_work(record))
+            || self.inside(&record.key).any(|inner| self.has_effect(inner))
     }
 
     pub fn set_old_format(&mut self, key: &str, format: OldFormat) {

@@ -8,7 +8,7 @@
 // marks back, so that the new output is not discarded.
 
 import { CAUSES_MAX, directCausesOf } from "../errors.js";
-import { isFailedChild, isWork, type Records, ROOT, keyPrefixOf, type StepRecord } from "./records.js";
+import { isFailedChild, type Records, ROOT, keyPrefixOf, type StepRecord } from "./records.js";
 import type { Scope } from "./scope.js";
 
 interface Failure {
@@ -239,9 +239,9 @@ export class Failures {
     return last && this.#records.get(last.scope.key);
   }
 
-  /** A race stands for the steps and calls inside it. */
+  /** A race stands for the work inside it. */
   #mayReverseWork(record: StepRecord): boolean {
-    if (record.kind !== "race" && record.kind !== "branch") return isWork(record) && !record.state?.reverses_nothing;
+    if (this.#records.isWork(record)) return !record.state?.reverses_nothing;
     return this.#records.inside(record.key).some((inner) => this.#mayReverseWork(inner));
   }
 

@@ -10,7 +10,15 @@
 
 import { isFields } from "../../client/values.js";
 import { causesOf, ReplayDiverged } from "../errors.js";
-import { FORMAT, isFinished, isOpen, isWork, type Records, STARTED_CHILD_PREFIX, type StepRecord } from "./records.js";
+import {
+  FORMAT,
+  isFinished,
+  isOpen,
+  isStepOrCall,
+  type Records,
+  STARTED_CHILD_PREFIX,
+  type StepRecord,
+} from "./records.js";
 import { nameOnPath, type Operation } from "./scope.js";
 
 /** Matches the key of a cleanup, or of a child without an id. The first group is the key up to the input's digest. */
@@ -50,7 +58,7 @@ function namesChild({ kind, status, state }: StepRecord): boolean {
 /** Whether the record would have stopped the task with `step_after_failure`, had it followed a failure. */
 function precedesEveryFailure(record: StepRecord, rerunNames: Set<string>, records: Records): boolean {
   const { key, name, status, state } = record;
-  const mayReverseWork = isWork(record) && status === "completed" && !state?.reverses_nothing;
+  const mayReverseWork = isStepOrCall(record) && status === "completed" && !state?.reverses_nothing;
   return records.formatAt(key) >= 2 && mayReverseWork && !rerunNames.has(name);
 }
 

@@ -181,8 +181,7 @@ export type RecordChanges = Partial<Omit<StepRecord, "number" | "revision" | "ke
 export const isFinished = (record: StepRecord | undefined): record is StepRecord & { status: "completed" | "caught" } =>
   record?.status === "completed" || record?.status === "caught";
 
-/** Whether the record is of an operation that can have an effect, as opposed to a wait. */
-export const isWork = ({ kind }: StepRecord): boolean => kind === "step" || kind === "call";
+export const isStepOrCall = ({ kind }: StepRecord): boolean => kind === "step" || kind === "call";
 
 /** Whether the record is of a call whose child has failed. Another try would find the same child. */
 export const isFailedChild = ({ kind, status, state }: StepRecord): boolean =>
@@ -296,13 +295,19 @@ export class Records {
 
   /** Whether a step or a call has completed inside the operation with this key. */
   hasCompletedWork(key: string): boolean {
-    const isDone = (inner: StepRecord): boolean => inner.status === "completed" && isWork(inner);
+    const isDone = (inner: StepRecord): boolean => inner.status === "completed" && isStepOrCall(inner);
     return this.inside(key).some((inner) => isDone(inner) || this.hasCompletedWork(inner.key));
   }
 
-  /** Whether the record, or one inside it, is a step or a call that has or may have had an effect. */
+  /** Whether the record is of a step, of a call, or of a race's winner that ran only its own code. */
+  isWork(record: StepRecord): boolean {
+    if (record.kind !== "branch") return isStepOrCall(record);
+    return record.status === "completed" && this.inside(record.key).length === 0;
+  }
+
+  /** Whether the record, or one inside it, is of work that has or may have had an effect. */
   hasEffect(record: StepRecord): boolean {
-    if (isWork(record) && (record.status === "completed" || isOpen(record))) return true;
+    if (this.isWork(record) && !["caught", "failed", "pending"].includes(record.status)) return true;
     return this.inside(record.key).some((inner) => this.hasEffect(inner));
   }
 
