@@ -21,7 +21,7 @@ def pass_task_id_to_thread_pools() -> None:
 
     A plain `Thread` gets no id, because it may outlive its handler and work for other tasks.
     """
-    submit = ThreadPoolExecutor.submit
+    submit: Callable[..., Future[Any]] = ThreadPoolExecutor.submit
 
     @functools.wraps(submit)
     def submit_for_task(

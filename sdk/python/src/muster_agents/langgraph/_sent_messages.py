@@ -17,7 +17,7 @@ from dataclasses import dataclass, field
 
 from langgraph.config import get_config
 
-from .._operations.messaging import Send
+from .._attempt.graph_nodes import Send
 from .._replay.records import Records, state_of
 from .._replay.scope import Scope
 
