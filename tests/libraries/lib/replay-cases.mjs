@@ -538,6 +538,31 @@ export const HOLD_CASES = {
     assert.deepEqual(project.notes(task), ["charge", "charge"]);
   },
 
+  async "a rollback does not run a failed step that the other release has replaced"(projects) {
+    const project = await projects.fresh();
+    const charge = (fault) => ["byRelease", [noting("charge", ["once", fault[0], [fault]])], [noting("pay")]];
+    const old = await project.worker(ONE_SLOT);
+    const failed = await project.submit([charge(["fatal", "no"]), WAIT]);
+    await failureOf(failed);
+    const tried = await project.submit([charge(["retry", 5_000]), WAIT]);
+    await until("it has failed once", () => project.notes(tried).length > 0);
+    await project.parked(tried);
+    await old.kill("SIGTERM");
+
+    const deployed = await project.worker({ ...ONE_SLOT, ...NEW_RELEASE });
+    const tasks = [await failed.retry(), tried];
+    for (const task of tasks) {
+      await until("it waits for the event", async () => (await project.record(task)).waiting_for?.includes("event"));
+      await project.parked(task);
+    }
+    await deployed.kill("SIGTERM");
+
+    await project.worker();
+    for (const task of tasks) await task.notify("go");
+    for (const task of tasks) assert.equal((await holdOf(task)).step, "pay");
+    assert.deepEqual([project.notes(tasks[0]), project.notes(tried)], [["pay"], ["charge", "pay"]]);
+  },
+
   async "a renamed step holds its task although a parallel step needed two tries"(projects) {
     const project = await projects.fresh();
     const flight = ["stepWith", { name: "flight", retries: 1, backoffMs: 300 }, [["once", "a", [["throw", "no"]]]]];

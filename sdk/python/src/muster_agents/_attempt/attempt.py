@@ -402,7 +402,9 @@ class Attempt:
                 await self._assign_key_later(scope, has_fixed_start)
             self.raise_if_ended(scope)
             await going_on.before_operation(self, scope)
-            if not scope.is_restored and operation.kind not in ("", "branch"):
+            if scope.is_restored:
+                await going_on.check_rerun(self, scope)
+            elif operation.kind not in ("", "branch"):
                 await going_on.check_new_operation(self, scope, scope.key, operation.kind, operation.label)
             if operation.kind in ("question", "approval"):
                 # A question that other code has withdrawn is asked anew.

@@ -9,6 +9,7 @@ a new attempt can discard output or restart an outdated stream, so the task is p
 If the operation has no record, the replay must not have left the recorded path (_replay/recorded_path.py).
 """
 
+import functools
 import time
 from collections.abc import Callable
 from typing import TYPE_CHECKING
@@ -154,6 +155,17 @@ async def check_new_operation(attempt: "Attempt", scope: Scope, key: str, kind: 
         attempt.fail_with(error)
     attempt.raise_if_ended(scope)
     parent.has_new_operation = True
+
+
+async def check_rerun(attempt: "Attempt", scope: Scope) -> None:
+    """Stops the task if an operation is about to run again although other code may have replaced it."""
+    path = attempt.replay.recorded_path_of(scope.path[-2])
+    replacements = functools.partial(path.effects_in_place_of, attempt.replay.records.get(scope.key))
+    if replacements():
+        await _await_other_branches(attempt, scope, path, replacements)
+        if skipped := replacements():
+            attempt.fail_with(stops.step_not_replayed(_names(skipped)))
+        attempt.raise_if_ended(scope)
 
 
 def _names(records: list[Record]) -> list[str]:

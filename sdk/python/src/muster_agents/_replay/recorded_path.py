@@ -244,6 +244,24 @@ class RecordedPath:
         """Returns the records that the try has yet to reach, and that have or may have had an effect."""
         return [record for record in self._expected.values() if self._stored.has_effect(record)]
 
+    def effects_in_place_of(self, rerun: Record) -> list[Record]:
+        """Returns the unreached work that was done while a failed or pending operation was left waiting.
+
+        Either a parallel branch did that work, or other code did it instead of the operation.
+        """
+        if rerun["status"] not in ("failed", "pending") or rerun["kind"] not in ("step", "call", "race"):
+            return []
+
+        def is_since(record: Record) -> bool:
+            if rerun["status"] == "pending":
+                return bool(record.get("attempt"))
+            return record["revision"] > rerun["revision"]
+
+        def is_other_item(record: Record) -> bool:
+            return record["name"] == rerun["name"] and record.get("digest") != rerun.get("digest")
+
+        return [record for record in self.skipped_effects() if is_since(record) and not is_other_item(record)]
+
     def is_other_item(self, name: str, digest: str | None) -> bool:
         """Returns whether a new step is one of several parallel ones, and has other arguments than each unreached one.
 

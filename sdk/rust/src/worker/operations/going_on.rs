@@ -40,6 +40,8 @@ pub async fn before_operation(attempt: &Attempt, key: &str) -> Result {
     };
     if is_new {
         check_new_record(attempt, key, key).await?;
+    } else {
+        await_match(attempt, key, |replay| replay.check_rerun(key)).await?;
     }
 
     let checked = check_output(&mut attempt.state.lock().replay, key);
@@ -76,11 +78,27 @@ fn check_output(replay: &mut Replay, key: &str) -> Result<bool> {
 /// Stops the task if a new record would show that the replay has left the recorded path. The
 /// operation `key` is about to create that record, with the key `record_key`.
 pub async fn check_new_record(attempt: &Attempt, key: &str, record_key: &str) -> Result {
-    let check = |replay: &Replay| replay.check_new_record(key, record_key);
-    let parent = attempt.state.lock().replay.scope(key).parent().to_owned();
+    await_match(attempt, key, |replay| {
+        replay.check_new_record(key, record_key)
+    })
+    .await?;
+
+    let replay = &mut attempt.state.lock().replay;
+    let parent = replay.scope(key).parent().to_owned();
+    replay.scope_mut(&parent).has_new_operation = true;
+    Ok(())
+}
+
+/// Gives the other branches time to reach their records, and stops the task if `check` still fails.
+async fn await_match(
+    attempt: &Attempt,
+    key: &str,
+    check: impl Fn(&Replay) -> Result + Sync,
+) -> Result {
     while check(&attempt.state.lock().replay).is_err() {
         let (progress, is_parallel) = {
             let replay = &mut attempt.state.lock().replay;
+            let parent = replay.scope(key).parent().to_owned();
             let has_overlapped = replay.recorded_path(&parent).has_overlapped();
             (
                 replay.progress,
@@ -105,13 +123,6 @@ pub async fn check_new_record(attempt: &Attempt, key: &str, record_key: &str) ->
             checked.map_err(|mismatch| attempt.fail_with(mismatch))?;
         }
     }
-
-    attempt
-        .state
-        .lock()
-        .replay
-        .scope_mut(&parent)
-        .has_new_operation = true;
     Ok(())
 }
 

@@ -264,6 +264,35 @@ impl RecordedPath {
         self.unreached_effects.contains_key(&record.number)
     }
 
+    /// Returns the unreached work that was done while a failed or pending operation was left
+    /// waiting. Either a parallel branch did that work, or other code did it instead of the
+    /// operation.
+    pub fn effects_in_place_of<'a>(
+        &self,
+        rerun: &Record,
+        siblings: impl Iterator<Item = &'a Record>,
+    ) -> Vec<String> {
+        let runs_again = matches!(rerun.status, RecordStatus::Failed | RecordStatus::Pending);
+        let is_work = matches!(
+            rerun.kind,
+            RecordKind::Step | RecordKind::Call | RecordKind::Race
+        );
+        if !runs_again || !is_work || self.unreached_effects.is_empty() {
+            return Vec::new();
+        }
+
+        let is_since = |record: &Record| match rerun.status {
+            RecordStatus::Pending => record.attempt > 0,
+            _ => record.revision > rerun.revision,
+        };
+        let is_other_item =
+            |record: &Record| record.name == rerun.name && record.digest != rerun.digest;
+        siblings
+            .filter(|record| self.has_skipped(record) && is_since(record) && !is_other_item(record))
+            .map(|record| record.name.clone())
+            .collect()
+    }
+
     pub fn skipped_effects(&self) -> Vec<String> {
         self.unreached_effects.values().cloned().collect()
     }

@@ -33,7 +33,7 @@ import { Replay } from "../replay/replay.js";
 import type { Operation, Scope, Wait } from "../replay/scope.js";
 import { noteAcknowledgement, noteRequest, type Seen } from "../replay/testimony.js";
 import { reasonOfStatus, type StopReason } from "./stop-reason.js";
-import { awaitNewAttempt, checkNewOperation, goOn } from "./path-checks.js";
+import { awaitNewAttempt, checkNewOperation, checkRerun, goOn } from "./path-checks.js";
 import { recordRejection, replayRejection } from "./rejections.js";
 import { StopReports } from "./stop-reports.js";
 import { UnstoppedSteps } from "./unstopped-steps.js";
@@ -376,7 +376,7 @@ export class Attempt {
       if (parent.failuresCommit > replay.outbox.storedCommits) await this.#untilStored(scope, parent.failuresCommit);
 
       const isNew = !record && operation.kind !== undefined && operation.kind !== "branch";
-      const checking = isNew ? checkNewOperation(this, scope) : undefined;
+      const checking = isNew ? checkNewOperation(this, scope) : record && checkRerun(this, scope, record);
       if (checking) await checking;
       const isQuestion = operation.kind === "question" || operation.kind === "approval";
       // A question that other code has withdrawn is asked anew.

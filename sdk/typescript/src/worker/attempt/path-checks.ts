@@ -86,3 +86,17 @@ export function checkNewOperation(attempt: Attempt, scope: Scope, key = scope.ke
 
   return hasMismatch() ? check() : undefined;
 }
+
+/** Like `checkNewOperation`, for an operation that may be about to run again although other code has replaced it. */
+export function checkRerun(attempt: Attempt, scope: Scope, record: StepRecord): Promise<void> | undefined {
+  const path = attempt.replay.pathOf(scope.parent ?? attempt.replay.root);
+  const isReplaced = (): boolean => path.effectsInPlaceOf(record).length > 0;
+
+  async function check(): Promise<void> {
+    scope.isHeld = true;
+    await holdWhile(attempt, scope, isReplaced);
+    if (isReplaced()) throw stepNotReplayed(path.effectsInPlaceOf(record));
+  }
+
+  return isReplaced() ? check() : undefined;
+}

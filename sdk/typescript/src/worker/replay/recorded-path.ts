@@ -165,6 +165,20 @@ export class RecordedPath {
     return this.#unreachedEffects.values();
   }
 
+  /**
+   * Returns the unreached work that was done while a failed or pending operation was left waiting. Either a parallel
+   * branch did that work, or other code did it instead of the operation.
+   */
+  effectsInPlaceOf(rerun: StepRecord): StepRecord[] {
+    const { status, kind, name, digest, revision } = rerun;
+    if (!["failed", "pending"].includes(status) || !["step", "call", "race"].includes(kind)) return [];
+
+    const isSince = (record: StepRecord): boolean =>
+      status === "pending" ? Boolean(record.attempt) : record.revision > revision;
+    const isOtherItem = (record: StepRecord): boolean => record.name === name && record.digest !== digest;
+    return [...this.skippedEffects().filter((record) => isSince(record) && !isOtherItem(record))];
+  }
+
   reach({ key, number }: StepRecord): void {
     this.#stopExpecting(key);
     const prefix = targetPrefixOf(key) ?? "";

@@ -316,6 +316,21 @@ impl Replay {
         matcher.map_or(Ok(()), RecordMatcher::check_effects)
     }
 
+    /// Fails if the operation `key` is about to run again although other code may have replaced it.
+    pub fn check_rerun(&self, key: &str) -> Result {
+        let parent = self.scope(key).parent();
+        let (Some(path), Some(record)) = (&self.scope(parent).recorded_path, self.records.get(key))
+        else {
+            return Ok(());
+        };
+
+        let skipped = path.effects_in_place_of(record, self.records.inside(parent));
+        if skipped.is_empty() {
+            return Ok(());
+        }
+        Err(stops::step_not_replayed(&skipped))
+    }
+
     /// Fails if the scope has passed on the copy of an error that an earlier attempt had handled.
     pub fn check_failure(&self, key: &str, error: &Error) -> Result {
         let path = self.scope(key).recorded_path.as_ref();
