@@ -5,6 +5,7 @@
 import { setImmediate as nextTurn, setTimeout as sleep } from "node:timers/promises";
 import { awaitedLater } from "../errors.js";
 import { targetPrefixOf } from "../replay/recorded-path.js";
+import type { StepRecord } from "../replay/records.js";
 import { nameOnPath, type Scope } from "../replay/scope.js";
 import { childInputChanged, stepNotReplayed } from "../stops.js";
 import type { Attempt } from "./attempt.js";
