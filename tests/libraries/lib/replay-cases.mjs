@@ -540,16 +540,15 @@ export const HOLD_CASES = {
 
   async "a rollback does not run a failed step that the other release has replaced"(projects) {
     const project = await projects.fresh();
-    const charge = (fault) => ["byRelease", [noting("charge", ["once", fault[0], [fault]])], [noting("pay")]];
-    const old = await project.worker(ONE_SLOT);
-    const failed = await project.submit([charge(["fatal", "no"]), WAIT]);
+    const charge = (fault) => noting("charge", ["once", fault[0], [fault]]);
+    const old = await project.worker();
+    const failed = await project.submit([["byRelease", [charge(["fatal", "no"])], [noting("pay")]], WAIT]);
     await failureOf(failed);
-    const tried = await project.submit([charge(["retry", 5_000]), WAIT]);
-    await until("it has failed once", () => project.notes(tried).length > 0);
-    await project.parked(tried);
     await old.kill("SIGTERM");
 
     const deployed = await project.worker({ ...ONE_SLOT, ...NEW_RELEASE });
+    const firstTry = charge(["retry", 0]);
+    const tried = await project.submit([["byRelease", [firstTry], [["first", [firstTry], [noting("pay")]]]], WAIT]);
     const tasks = [await failed.retry(), tried];
     for (const task of tasks) {
       await until("it waits for the event", async () => (await project.record(task)).waiting_for?.includes("event"));

@@ -176,7 +176,7 @@ impl Replay {
             .as_ref()
             .is_none_or(|path| path.is_empty());
 
-        (scope.is_restored || has_no_path)
+        (has_no_path || (scope.is_restored && self.check_rerun(key).is_ok()))
             && !scope.identity.is_question()
             && scope.written_before_question.is_none()
             && parent.caught_failures.is_empty()
