@@ -82,6 +82,21 @@ export const REPLAY_CASES = {
     }
   },
 
+  async "the work that a later try does after a failed child is no replacement for that child"(projects) {
+    const project = await projects.withWorker(ONE_SLOT);
+    const child = ["call", "script", [["fatal", "full"]]];
+    const fallback = [["once", "flaky fallback", [["retry", 0]]], noting("fallback")];
+    const task = await project.submit(
+      [
+        ["catch", [child], fallback],
+        ["once", "replay", [["retry", 0]]],
+      ],
+      { tries_max: 5 },
+    );
+    await task.result();
+    assert.deepEqual(project.notes(task), ["fallback"]);
+  },
+
   async "a retry whose child succeeds need not reach the notification of the child's failure"(projects) {
     const project = await projects.withWorker();
     const notify = ["stepWith", { name: "notify", reversesNothing: true }, [["note", "notify"]]];

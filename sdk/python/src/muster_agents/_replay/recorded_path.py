@@ -251,11 +251,14 @@ class RecordedPath:
         """
         if rerun["status"] not in ("failed", "pending") or rerun["kind"] not in ("step", "call", "race"):
             return []
+        # A failed child does not run again.
+        if rerun["kind"] == "call" and rerun["status"] == "failed" and "rejected" not in state_of(rerun):
+            return []
 
         def is_since(record: Record) -> bool:
-            if rerun["status"] == "pending":
-                return bool(record.get("attempt"))
-            return record["revision"] > rerun["revision"]
+            return (
+                record.get("attempt", 0) > rerun.get("attempt", 0) and record["revision"] > rerun["revision"]
+            )
 
         def is_other_item(record: Record) -> bool:
             return record["name"] == rerun["name"] and record.get("digest") != rerun.get("digest")

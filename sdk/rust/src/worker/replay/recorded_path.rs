@@ -272,7 +272,8 @@ impl RecordedPath {
         rerun: &Record,
         siblings: impl Iterator<Item = &'a Record>,
     ) -> Vec<String> {
-        let runs_again = matches!(rerun.status, RecordStatus::Failed | RecordStatus::Pending);
+        let runs_again = rerun.status == RecordStatus::Pending
+            || (rerun.status == RecordStatus::Failed && rerun.is_repeatable());
         let is_work = matches!(
             rerun.kind,
             RecordKind::Step | RecordKind::Call | RecordKind::Race
@@ -281,10 +282,8 @@ impl RecordedPath {
             return Vec::new();
         }
 
-        let is_since = |record: &Record| match rerun.status {
-            RecordStatus::Pending => record.attempt > 0,
-            _ => record.revision > rerun.revision,
-        };
+        let is_since =
+            |record: &Record| record.attempt > rerun.attempt && record.revision > rerun.revision;
         let is_other_item =
             |record: &Record| record.name == rerun.name && record.digest != rerun.digest;
         siblings

@@ -12,6 +12,7 @@ import { isFields } from "../../client/values.js";
 import { causesOf, ReplayDiverged } from "../errors.js";
 import {
   FORMAT,
+  isFailedChild,
   isFinished,
   isOpen,
   isStepOrCall,
@@ -170,11 +171,11 @@ export class RecordedPath {
    * branch did that work, or other code did it instead of the operation.
    */
   effectsInPlaceOf(rerun: StepRecord): StepRecord[] {
-    const { status, kind, name, digest, revision } = rerun;
+    const { status, kind, name, digest, attempt = 0, revision } = rerun;
     if (!["failed", "pending"].includes(status) || !["step", "call", "race"].includes(kind)) return [];
+    if (isFailedChild(rerun)) return [];
 
-    const isSince = (record: StepRecord): boolean =>
-      status === "pending" ? Boolean(record.attempt) : record.revision > revision;
+    const isSince = (record: StepRecord): boolean => (record.attempt ?? 0) > attempt && record.revision > revision;
     const isOtherItem = (record: StepRecord): boolean => record.name === name && record.digest !== digest;
     return [...this.skippedEffects().filter((record) => isSince(record) && !isOtherItem(record))];
   }
