@@ -11,7 +11,7 @@ import { Colleague } from "./colleague.mjs";
 import { Latecomer } from "./latecomer.mjs";
 import { Market } from "./market.mjs";
 import { tokenFor } from "./page.mjs";
-import { flatten, handlerOf, handlersOf, idIn, isOpen, isTurn, undosOf } from "./scenario.mjs";
+import { DAY_MS, flatten, handlerOf, handlersOf, idIn, isOpen, isTurn, undosOf } from "./scenario.mjs";
 import { Worker } from "./worker.mjs";
 import { GIVE_UP_MS } from "./world.mjs";
 
@@ -19,6 +19,8 @@ import { GIVE_UP_MS } from "./world.mjs";
 const PROBES_MAX = 35;
 const CHILD_POLL_MS_MAX = 15_000;
 const LINES_MAX = 5_000;
+/** The default of `stream.retention_ms`. */
+const STREAM_RETENTION_MS = DAY_MS;
 /** A rushed action waits this long for the lines that it is meant to follow, because the work may print no more. */
 const LINES_WAIT_MS_MAX = 1_000;
 /** No scenario takes this long, so a task that waits for an absent worker counts as stuck. */
@@ -399,6 +401,8 @@ export class Run {
     if (!this.operations.some(({ kind, writes }) => writes || kind === "write")) return;
     for (const task of this.tasks.filter(({ status }) => status === "completed")) {
       if (this.log.some((entry) => entry.type === "output" && entry.task === task.id)) continue;
+      // A task can complete while the run waits for a skip, which then removes its stream.
+      if (this.world.now() - Date.parse(task.completed_at) > STREAM_RETENTION_MS) continue;
       const text = await this.textOf(task);
       if (text !== undefined) this.note("output", { task: task.id, text });
     }
