@@ -8,7 +8,7 @@ from .._attempt.attempt import Attempt
 from .._replay.records import Record, RecordState, RejectedRequest, state_of
 from .._replay.scope import Scope
 from .._replay.thrown import restore_error, store_error
-from .._shared.errors import describe_error
+from .._shared.errors import as_doubtful_copy, describe_error
 
 
 def record_rejection(attempt: Attempt, scope: Scope, error: Exception, request: RejectedRequest) -> None:
@@ -20,6 +20,6 @@ def record_rejection(attempt: Attempt, scope: Scope, error: Exception, request: 
 def raise_if_rejected(attempt: Attempt, scope: Scope, record: Record) -> None:
     """Raises a rejection again that the handler caught in an earlier attempt."""
     if record.get("status") == "caught" and "rejected" in state_of(record):
-        error = restore_error(state_of(record)["thrown"]).error
+        error = as_doubtful_copy(restore_error(state_of(record)["thrown"]).error)
         attempt.replay.record_failure(scope, error)
         raise error

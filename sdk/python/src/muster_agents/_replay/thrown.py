@@ -23,7 +23,7 @@ from types import BuiltinFunctionType, MemberDescriptorType, SimpleNamespace
 from typing import Any, NamedTuple, NoReturn, cast
 
 from .._shared.encoding import SCALARS
-from .._shared.errors import Fatal, ReplayDiverged, hide_unless_flagged, make_fatal, printable
+from .._shared.errors import Fatal, ReplayDiverged, as_doubtful_copy, make_fatal, printable
 from .._shared.values import Object
 from . import http_copies
 from .http_copies import PartialObject, is_secret_name
@@ -536,7 +536,8 @@ def restore_error(
         return Copy(restore_by_class(stored, {}), is_exact=False)
     if not reader.is_exact and not error.args and not _is_validation_error(type(error)):
         vars(BaseException)["args"].__set__(error, (stored["message"],))
-    return Copy(hide_unless_flagged(error), reader.is_exact and stored["exact"])
+    is_exact = reader.is_exact and stored["exact"]
+    return Copy(error if is_exact else as_doubtful_copy(error), is_exact)
 
 
 def restore_by_class(stored: Object, attributes: Object) -> Exception:
@@ -550,5 +551,5 @@ def restore_by_class(stored: Object, attributes: Object) -> Exception:
                     object.__setattr__(error, attribute, value)
                 if str(error) != stored["message"]:
                     error.args = (stored["message"],)
-                return hide_unless_flagged(error)
+                return as_doubtful_copy(error)
     return Exception(stored.get("message"))

@@ -4,12 +4,15 @@ import traceback
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any, TypeVar
+from weakref import WeakValueDictionary
 
 from .class_paths import pin_class_paths
 from .documents import TaskError
 from .values import Duration, as_text, milliseconds, without_none
 
 _ERROR_CHARS_MAX = 6_000
+
+_doubtful_copies: WeakValueDictionary[int, Exception] = WeakValueDictionary()
 
 _Deliberate = TypeVar("_Deliberate", bound="Fatal | Retry")
 
@@ -84,7 +87,6 @@ class Fatal(Exception):
 
     def __init__(self, *args: object, user_message: str | None = None, client_fault: bool = False) -> None:
         super().__init__(*args)
-        self._is_for_client = True
         self.user_message = user_message
         # A step's record stores the attributes of its error, so leave out the default.
         if client_fault:
@@ -99,7 +101,6 @@ class Retry(Exception):
 
     def __init__(self, after: Duration = 0, message: str = "the handler asked for a retry") -> None:
         super().__init__(message)
-        self._is_for_client = True
         self.after_ms = milliseconds(after)
 
 
@@ -172,14 +173,14 @@ class RejectedOption(InvalidRequest, Fatal, TypeError):
 
 def as_library_error(error: _Deliberate) -> _Deliberate:
     """Hides an error's message from other owners. The library's messages describe the handler's code."""
-    error._is_for_client = False
+    vars(error)["_is_for_client"] = False
     return error
 
 
-def hide_unless_flagged(error: Exception) -> Exception:
-    """Hides the message of a `Fatal` or `Retry` from other owners, unless the error is known to be the handler's."""
+def as_doubtful_copy(error: Exception) -> Exception:
+    """Hides the message of a copy that may have lost the library's mark. The copy's attributes stay as recorded."""
     if isinstance(error, Fatal | Retry):
-        vars(error).setdefault("_is_for_client", False)
+        _doubtful_copies[id(error)] = error
     return error
 
 
@@ -204,9 +205,8 @@ def make_fatal(error: Exception) -> None:
     """
     original_class = type(error)
     if not isinstance(error, Fatal):
-        attributes = {"__module__": original_class.__module__}
+        attributes = {"__module__": original_class.__module__, "_is_for_client": False}
         error.__class__ = type(original_class.__name__, (original_class, Fatal), attributes)
-        hide_unless_flagged(error)
 
 
 @contextmanager
@@ -272,13 +272,14 @@ def describe_failure(error: BaseException, step: str | None) -> TaskError:
 def _is_for_client(error: BaseException) -> bool:
     """A handler writes the message of a `Fatal` or `Retry` for the task's client.
 
-    Their constructors set the flag, so that a step's record stores it. A subclass may skip those constructors.
+    The library marks its own errors of these classes, and a step's record stores that mark.
     """
     if isinstance(error, TypeMismatch):
         return error.is_own_input
     if isinstance(error, MusterError | NoDeal | ReplayDiverged | StrictStop):
         return False
-    return isinstance(error, Fatal | Retry) and vars(error).get("_is_for_client", True) is True
+    is_deliberate = isinstance(error, Fatal | Retry) and id(error) not in _doubtful_copies
+    return is_deliberate and getattr(error, "_is_for_client", True) is True
 
 
 def error_class(status: int, code: str) -> type[MusterError]:
