@@ -39,14 +39,16 @@ async function assertStopped(task, code) {
   assert.deepEqual([error.type, error.details.warning], ["strict_stop", code], error.message);
 }
 
+async function parkedAtWait(project, task) {
+  await until("it waits for the event", async () => (await project.record(task)).waiting_for?.includes("event"));
+  await project.parked(task);
+}
+
 /** Parks the scripts on a worker of the old release, stops that worker, and wakes the tasks. */
 async function parkedBeforeDeploy(project, scripts, fields) {
   const old = await project.worker(ONE_SLOT);
   const tasks = await Promise.all(scripts.map((script) => project.submit([...script, WAIT, noting("after")], fields)));
-  for (const task of tasks) {
-    await until("it waits for the event", async () => (await project.record(task)).waiting_for?.includes("event"));
-    await project.parked(task);
-  }
+  for (const task of tasks) await parkedAtWait(project, task);
   await old.kill("SIGTERM");
   for (const task of tasks) await task.notify("go");
   return tasks;
@@ -565,16 +567,44 @@ export const HOLD_CASES = {
     const firstTry = charge(["retry", 0]);
     const tried = await project.submit([["byRelease", [firstTry], [["first", [firstTry], [noting("pay")]]]], WAIT]);
     const tasks = [await failed.retry(), tried];
-    for (const task of tasks) {
-      await until("it waits for the event", async () => (await project.record(task)).waiting_for?.includes("event"));
-      await project.parked(task);
-    }
+    for (const task of tasks) await parkedAtWait(project, task);
     await deployed.kill("SIGTERM");
 
     await project.worker();
     for (const task of tasks) await task.notify("go");
     for (const task of tasks) assert.equal((await holdOf(task)).step, "pay");
     assert.deepEqual([project.notes(tasks[0]), project.notes(tried)], [["pay"], ["charge", "pay"]]);
+  },
+
+  async "nor does it if the replacement is a race or an open child, or if a map or a retry is involved"(projects) {
+    const project = await projects.fresh();
+    const charge = (fault) => noting("charge", ["once", fault[0], [fault]]);
+    const [declined, firstTry] = [charge(["fatal", "no"]), charge(["retry", 0])];
+    const old = await project.worker();
+    const failed = await Promise.all(
+      [declined, ["map", [[declined]], 1]].map((first) =>
+        project.submit([["byRelease", [first], [noting("pay")]], WAIT], { tries_max: 1 }),
+      ),
+    );
+    await Promise.all(failed.map(failureOf));
+    await old.kill("SIGTERM");
+
+    const deployed = await project.worker({ ...ONE_SLOT, ...NEW_RELEASE });
+    const replacedBy = (other) => project.submit([["byRelease", [firstTry], [["first", [firstTry], [other]]]], WAIT]);
+    const raced = await replacedBy(timed(noting("pay")));
+    const calling = await replacedBy(["all", [["call", "script", [["receive", "never"]]]], [WAIT]]);
+    const [retried, mapped] = await Promise.all(failed.map((task) => task.retry()));
+    for (const task of [raced, calling, retried, mapped]) await parkedAtWait(project, task);
+    await retried.cancel();
+    await deployed.kill("SIGTERM");
+
+    await project.worker();
+    for (const task of [raced, calling, mapped]) await task.notify("go");
+    const retriedTwice = await retried.retry();
+    await Promise.all([raced, calling, mapped, retriedTwice].map(holdOf));
+    const notes = [raced, calling, retriedTwice].map((task) => project.notes(task));
+    assert.deepEqual(notes, [["charge", "pay"], ["charge"], []]);
+    assert.deepEqual(await project.children(mapped), []);
   },
 
   async "a renamed step holds its task although a parallel step needed two tries"(projects) {

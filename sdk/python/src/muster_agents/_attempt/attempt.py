@@ -403,7 +403,7 @@ class Attempt:
             self.raise_if_ended(scope)
             await going_on.before_operation(self, scope)
             if scope.is_restored:
-                await going_on.check_rerun(self, scope)
+                await going_on.check_rerun(self, scope, replay.records.get(scope.key))
             elif operation.kind not in ("", "branch"):
                 await going_on.check_new_operation(self, scope, scope.key, operation.kind, operation.label)
             if operation.kind in ("question", "approval"):

@@ -9,14 +9,13 @@ a new attempt can discard output or restart an outdated stream, so the task is p
 If the operation has no record, the replay must not have left the recorded path (_replay/recorded_path.py).
 """
 
-import functools
 import time
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from .._replay.failures import Blame
 from .._replay.recorded_path import NEXT_RETURN, NEXT_WRITE, RecordedPath, belongs_to_one_try
-from .._replay.records import Record, state_of
+from .._replay.records import Record, is_failed_child, state_of
 from .._replay.scope import Scope, Wait
 from .._replay.thrown import OmittedValueUsed
 from .._shared import stops
@@ -115,9 +114,7 @@ def divergence_behind(scope: Scope, error: BaseException) -> ReplayDiverged | No
 def before_next_try(attempt: "Attempt", blame: Blame, error: BaseException) -> None:
     """Stops the task if a step ran after the failure, because it may have reversed what the next try relies on."""
     # A failed child is not run again, so the next try takes the same path.
-    repeated = [
-        record for record in blame.failed if record["kind"] != "call" or "rejected" in state_of(record)
-    ]
+    repeated = [record for record in blame.failed if not is_failed_child(record)]
     later = blame.later or blame.failed_later
     if repeated and later:
         attempt.replay.failures.flag_cleanups(later)
@@ -149,33 +146,32 @@ async def check_new_operation(attempt: "Attempt", scope: Scope, key: str, kind: 
             return stops.step_not_replayed(_names(unmatched))
         return None
 
-    if mismatch():
-        await _await_other_branches(attempt, scope, path, mismatch)
-    if error := mismatch():
-        attempt.fail_with(error)
-    attempt.raise_if_ended(scope)
+    await _await_match(attempt, scope, path, mismatch)
     parent.has_new_operation = True
 
 
-async def check_rerun(attempt: "Attempt", scope: Scope) -> None:
+async def check_rerun(attempt: "Attempt", scope: Scope, record: Record) -> None:
     """Stops the task if an operation is about to run again although other code may have replaced it."""
     path = attempt.replay.recorded_path_of(scope.path[-2])
-    replacements = functools.partial(path.effects_in_place_of, attempt.replay.records.get(scope.key))
-    if replacements():
-        await _await_other_branches(attempt, scope, path, replacements)
-        if skipped := replacements():
-            attempt.fail_with(stops.step_not_replayed(_names(skipped)))
-        attempt.raise_if_ended(scope)
+
+    def mismatch() -> Exception | None:
+        replacements = path.effects_in_place_of(record)
+        return stops.step_not_replayed(_names(replacements)) if replacements else None
+
+    await _await_match(attempt, scope, path, mismatch)
 
 
 def _names(records: list[Record]) -> list[str]:
     return [record["name"] for record in records]
 
 
-async def _await_other_branches(
-    attempt: "Attempt", scope: Scope, path: RecordedPath, mismatch: Callable[[], object]
+async def _await_match(
+    attempt: "Attempt", scope: Scope, path: RecordedPath, mismatch: Callable[[], Exception | None]
 ) -> None:
-    """Gives the other branches time to reach their records."""
+    """Gives the other branches time to reach their records, and stops the task if the mismatch remains."""
+    if not mismatch():
+        return
+
     replay = attempt.replay
     is_parallel = path.has_overlapped or len(scope.path[-2].open_children) > 1 or scope.is_in_branch
     quiet_seconds = _QUIET_SECONDS_IF_PARALLEL if is_parallel else _QUIET_SECONDS
@@ -190,6 +186,9 @@ async def _await_other_branches(
             progress = replay.progress
             deadline = time.monotonic() + quiet_seconds
     scope.is_held = False
+    if error := mismatch():
+        attempt.fail_with(error)
+    attempt.raise_if_ended(scope)
 
 
 def _note_caught_failures(attempt: "Attempt", scope: Scope, next: str | None) -> bool:

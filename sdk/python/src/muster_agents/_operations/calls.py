@@ -18,7 +18,7 @@ from typing import Any, Generic
 
 from .._attempt.attempt import Attempt
 from .._attempt.children import PendingChild, has_ended
-from .._attempt.going_on import check_new_operation
+from .._attempt.going_on import check_new_operation, check_rerun
 from .._messages.history import text_of
 from .._old_records.checkpoint import is_from_checkpoint
 from .._replay.call_records import is_binding
@@ -328,6 +328,8 @@ class _MapRun:
                 return await self._replay_pull(scope, number)
             if number == 1 and self._is_new and not rejection:
                 await check_new_operation(self._attempt, scope, self._key_of(0), "call", f"{self._label}[0]")
+            elif number == self._last_recorded_pull + 1 and self._unstarted_indexes:
+                await check_rerun(self._attempt, scope, self.record(self._unstarted_indexes[0]))
             return await self._run_pull(scope, number)
 
     def _key_of(self, index: int) -> str:

@@ -16,7 +16,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from .records import ROOT_KEY, Record, Records, state_of, stem_of
+from .records import ROOT_KEY, Record, Records, is_failed_child, state_of, stem_of
 from .scope import Scope
 
 # The most errors that are examined in the chain of causes of one error.
@@ -175,7 +175,7 @@ class Failures:
             # The next try will write a failed step's output again, so move the parent's output mark back to
             # that step. A failed child task does not run again, so its output stays in the stream.
             record = self._records.get(scope.key)
-            if scope.parent and (scope.operation.kind != "call" or "rejected" in state_of(record)):
+            if scope.parent and not is_failed_child(record):
                 self._move_mark_back(scope.parent.key, self._index_by_key[scope.key])
                 moved_scope_keys.add(scope.parent.key)
             state = state_of(record).copy()

@@ -13,10 +13,10 @@ import re
 from collections import Counter, defaultdict, deque
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
-from itertools import pairwise
+from itertools import chain, pairwise
 
 from .._shared.errors import ReplayDiverged
-from .records import FORMAT, STARTED_PREFIX, Record, Records, is_finished, is_open, state_of
+from .records import FORMAT, STARTED_PREFIX, Record, Records, is_failed_child, is_finished, is_open, state_of
 
 NEXT_WRITE = "write"
 NEXT_RETURN = "return"
@@ -81,8 +81,8 @@ def _precedes_every_failure(record: Record, rerun_names: set[str], stored: Recor
     )
 
 
-def _expected_records(records: Sequence[Record], stored: Records) -> Iterator[Record]:
-    """Yields the records that a replay of unchanged code is certain to reach.
+def _standing_records(records: Sequence[Record], stored: Records) -> Iterator[tuple[Record, bool]]:
+    """Yields the records that a replay may use, and whether unchanged code is certain to reach them.
 
     An operation that runs again may end differently. Whatever began between its failure and its new outcome belongs
     to an earlier try, for example to an `except` block.
@@ -99,12 +99,11 @@ def _expected_records(records: Sequence[Record], stored: Records) -> Iterator[Re
         # A cleanup ran between catching an error and raising it again. The next try may not get that error.
         follows_error = record.get("cleanup") or state_of(record).get("optional")
         is_later = began >= (own_horizon if record.get("attempt") else horizon)
-        is_current = (is_later or is_parallel) and not follows_error
         runs_again = record["status"] in ("failed", "pending")
         # Changed code may replace a failed step, unless that would repeat the work inside it.
         has_work = runs_again and stored.has_completed_work(record["key"])
-        if is_current and (is_finished(record) or is_open(record) or has_work):
-            yield record
+        if not follows_error and (is_finished(record) or is_open(record) or has_work):
+            yield record, is_later or is_parallel
 
         if runs_again or record.get("tries", 1) > 1:
             if began >= horizon:
@@ -142,6 +141,10 @@ class RecordedPath:
         self._name_start = len(scope_key) + 1
         # The records that the try must still reach, by key.
         self._expected: dict[str, Record] = {}
+        # Those of them that have or may have had an effect.
+        self._expected_effects: dict[str, Record] = {}
+        # The unreached records with an effect that are not expected, because they may belong to an earlier try.
+        self._other_effects: dict[str, Record] = {}
         # The keys of the expected records, by name and digest.
         self._keys_by_work: defaultdict[tuple[str, str | None], list[str]] = defaultdict(list)
         # A retry drops an approval in order to ask again, and cannot reach the later records before the answer.
@@ -150,11 +153,14 @@ class RecordedPath:
         self._answer_count = 0
         # A no may skip the remaining approvals, so all their records are expected, and only an approval may be new.
         self.has_denial = False
-        for record in _expected_records(records, stored):
-            if gaps := stored.gaps_before(record):
+        for record, is_certain in _standing_records(records, stored):
+            gaps = stored.gaps_before(record)
+            if is_certain and gaps:
                 self._conditional[record["key"]] = (gaps, record)
-            else:
+            elif is_certain:
                 self._expect(record)
+            elif not gaps and stored.has_effect(record):
+                self._other_effects[record["key"]] = record
         self._initially_expected = set(self._expected)
         # The copies that the try has raised, by the key of their record.
         self._copies: dict[str, RaisedCopy] = {}
@@ -180,14 +186,13 @@ class RecordedPath:
         return f"{label}#{self._begun[label]}"
 
     def reach(self, record: Record) -> None:
-        self._expected.pop(record["key"], None)
-        self._conditional.pop(record["key"], None)
+        self._stop_expecting(record["key"])
         if prefix := self._child_prefix(record["key"]):
             self._unmatched_children[prefix].discard(record["key"])
             # In the records of an old format, this child may have replaced an earlier one whose input had changed.
             in_order = self._children_in_order[prefix]
             while in_order and in_order[0]["number"] <= record["number"]:
-                self._expected.pop(in_order.popleft()["key"], None)
+                self._stop_expecting(in_order.popleft()["key"])
 
     def note_approval(self, is_granted: bool) -> None:
         self.has_denial |= not is_granted and bool(self._conditional)
@@ -242,28 +247,27 @@ class RecordedPath:
 
     def skipped_effects(self) -> list[Record]:
         """Returns the records that the try has yet to reach, and that have or may have had an effect."""
-        return [record for record in self._expected.values() if self._stored.has_effect(record)]
+        return list(self._expected_effects.values())
 
     def effects_in_place_of(self, rerun: Record) -> list[Record]:
         """Returns the unreached work that was done while a failed or pending operation was left waiting.
 
         Either a parallel branch did that work, or other code did it instead of the operation.
         """
-        if rerun["status"] not in ("failed", "pending") or rerun["kind"] not in ("step", "call", "race"):
-            return []
-        # A failed child does not run again.
-        if rerun["kind"] == "call" and rerun["status"] == "failed" and "rejected" not in state_of(rerun):
+        runs_again = rerun.get("status") in ("failed", "pending") and not is_failed_child(rerun)
+        if not runs_again or rerun["kind"] not in ("step", "call", "race"):
             return []
 
         def is_since(record: Record) -> bool:
-            return (
-                record.get("attempt", 0) > rerun.get("attempt", 0) and record["revision"] > rerun["revision"]
-            )
+            # A retry inherits the revisions, but not the numbers of the attempts.
+            is_later_attempt = rerun["status"] == "pending" or record.get("attempt", 0) > rerun.get("attempt", 0)
+            return is_later_attempt and record["revision"] > rerun["revision"]
 
         def is_other_item(record: Record) -> bool:
             return record["name"] == rerun["name"] and record.get("digest") != rerun.get("digest")
 
-        return [record for record in self.skipped_effects() if is_since(record) and not is_other_item(record)]
+        unreached = chain(self._expected_effects.values(), self._other_effects.values())
+        return [record for record in unreached if is_since(record) and not is_other_item(record)]
 
     def is_other_item(self, name: str, digest: str | None) -> bool:
         """Returns whether a new step is one of several parallel ones, and has other arguments than each unreached one.
@@ -276,7 +280,13 @@ class RecordedPath:
 
     def _expect(self, record: Record) -> None:
         self._expected[record["key"]] = record
+        if self._stored.has_effect(record):
+            self._expected_effects[record["key"]] = record
         self._keys_by_work[record["name"], record.get("digest")].append(record["key"])
+
+    def _stop_expecting(self, key: str) -> None:
+        for records in (self._expected, self._expected_effects, self._other_effects, self._conditional):
+            records.pop(key, None)
 
     def _has_unreached(self, name: str, digest: str | None) -> bool:
         keys = self._keys_by_work.get((name, digest), [])

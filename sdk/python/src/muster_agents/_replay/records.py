@@ -166,6 +166,12 @@ def is_open(record: Record) -> bool:
     return record.get("status") in ("running", "waiting")
 
 
+def is_failed_child(record: Record) -> bool:
+    """Returns whether the record is of a call whose child has failed. Another try would find the same child."""
+    has_failed = record.get("status") in ("caught", "failed")
+    return has_failed and record["kind"] == "call" and "rejected" not in state_of(record)
+
+
 def state_of(record: Record | RecordChanges) -> RecordState:
     return record.get("state") or {}
 

@@ -41,7 +41,7 @@ pub async fn before_operation(attempt: &Attempt, key: &str) -> Result {
     if is_new {
         check_new_record(attempt, key, key).await?;
     } else {
-        await_match(attempt, key, |replay| replay.check_rerun(key)).await?;
+        check_rerun(attempt, key, key).await?;
     }
 
     let checked = check_output(&mut attempt.state.lock().replay, key);
@@ -87,6 +87,12 @@ pub async fn check_new_record(attempt: &Attempt, key: &str, record_key: &str) ->
     let parent = replay.scope(key).parent().to_owned();
     replay.scope_mut(&parent).has_new_operation = true;
     Ok(())
+}
+
+/// Stops the task if other code has replaced the record `record_key`, which the operation `key` is
+/// about to run again.
+pub async fn check_rerun(attempt: &Attempt, key: &str, record_key: &str) -> Result {
+    await_match(attempt, key, |replay| replay.check_rerun(key, record_key)).await
 }
 
 /// Gives the other branches time to reach their records, and stops the task if `check` still fails.

@@ -53,6 +53,9 @@ pub struct RecordedPath {
     /// The names of the expected steps and calls that the try has yet to reach, and that have or may
     /// have had an effect.
     unreached_effects: BTreeMap<u32, String>,
+    /// The unreached records with an effect that are not expected, because they may belong to an
+    /// earlier try.
+    other_effects: HashSet<u32>,
     /// A retry drops an approval in order to ask again, and cannot reach the later steps and calls
     /// before the answer. Each has the number of approvals that come first.
     conditional_effects: BTreeMap<u32, (usize, String)>,
@@ -99,16 +102,16 @@ impl RecordedPath {
             } else {
                 horizon
             };
-            let is_current = (record.began >= began_min || is_parallel) && !follows_error;
+            let is_certain = record.began >= began_min || is_parallel;
             let runs_again = matches!(record.status, RecordStatus::Failed | RecordStatus::Pending);
             // Changed code may replace a failed step, unless that would repeat the work inside it.
             let has_work = runs_again && records.has_completed_work(&record.key);
             let stands = record.status.is_finished() || record.status.is_open() || has_work;
-            path.add(
-                record,
-                (is_current && stands).then(|| records.gaps_before(record)),
-                records,
-            );
+            let gaps = (stands && !follows_error).then(|| records.gaps_before(record));
+            path.add(record, gaps.filter(|_| is_certain), records);
+            if !is_certain && gaps == Some(0) && records.has_effect(record) {
+                path.other_effects.insert(record.number);
+            }
 
             if let Some(earlier) = previous.replace(record) {
                 path.has_overlapped |= earlier.order.is_none_or(|order| record.began < order);
@@ -193,6 +196,7 @@ impl RecordedPath {
     pub fn reach(&mut self, record: &Record) {
         self.conditional_effects.remove(&record.number);
         self.unreached_effects.remove(&record.number);
+        self.other_effects.remove(&record.number);
         let prefix = child_prefix(&record.key, self.name_start);
         let Some(children) = prefix.and_then(|prefix| self.children.get_mut(prefix)) else {
             return;
@@ -206,6 +210,7 @@ impl RecordedPath {
             .pop_front_if(|number| *number <= record.number)
         {
             self.unreached_effects.remove(&number);
+            self.other_effects.remove(&number);
         }
     }
 
@@ -272,22 +277,29 @@ impl RecordedPath {
         rerun: &Record,
         siblings: impl Iterator<Item = &'a Record>,
     ) -> Vec<String> {
-        let runs_again = rerun.status == RecordStatus::Pending
-            || (rerun.status == RecordStatus::Failed && rerun.is_repeatable());
+        let is_pending = rerun.status == RecordStatus::Pending;
+        let runs_again =
+            is_pending || (rerun.status == RecordStatus::Failed && rerun.is_repeatable());
         let is_work = matches!(
             rerun.kind,
             RecordKind::Step | RecordKind::Call | RecordKind::Race
         );
-        if !runs_again || !is_work || self.unreached_effects.is_empty() {
+        let has_reached_all = self.unreached_effects.is_empty() && self.other_effects.is_empty();
+        if !runs_again || !is_work || has_reached_all {
             return Vec::new();
         }
 
-        let is_since =
-            |record: &Record| record.attempt > rerun.attempt && record.revision > rerun.revision;
+        // A retry inherits the revisions, but not the numbers of the attempts.
+        let is_since = |record: &Record| {
+            (is_pending || record.attempt > rerun.attempt) && record.revision > rerun.revision
+        };
         let is_other_item =
             |record: &Record| record.name == rerun.name && record.digest != rerun.digest;
         siblings
-            .filter(|record| self.has_skipped(record) && is_since(record) && !is_other_item(record))
+            .filter(|record| {
+                self.has_skipped(record) || self.other_effects.contains(&record.number)
+            })
+            .filter(|record| is_since(record) && !is_other_item(record))
             .map(|record| record.name.clone())
             .collect()
     }

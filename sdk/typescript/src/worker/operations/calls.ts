@@ -17,7 +17,7 @@ import { decodeOutput, type TaskType, TypeMismatch } from "../../client/typed/ta
 import { asText, type Fields, type Json, type Part, type TaskView, textOf } from "../../client/values.js";
 import { isConverted, textOfEndedCall } from "../../old-records/checkpoints.js";
 import type { Attempt } from "../attempt/attempt.js";
-import { checkNewOperation } from "../attempt/path-checks.js";
+import { checkNewOperation, checkRerun } from "../attempt/path-checks.js";
 import { asRecorded } from "../replay/earlier-ids.js";
 import { recordRejection } from "../attempt/rejections.js";
 import { checkChildOptions } from "./child-options.js";
@@ -336,14 +336,21 @@ class MapRun {
         this.#attempt.replay.records.put(record.key, { status: "withdrawn" });
 
       if (pullNumber <= this.#lastRecordedPull) return this.#replay(scope, pullNumber);
-      const isNew = pullNumber === 1 && !record && !this.#hasRecordedChild;
-      const checking = isNew ? checkNewOperation(this.#attempt, scope, this.#keyOf(0)) : undefined;
+      const checking = pullNumber === this.#lastRecordedPull + 1 ? this.#checkPath(scope, record) : undefined;
       if (checking) await checking;
       return this.#run(scope, pullNumber);
     };
 
     this.#attempt.throwIfEnded(this.#parent);
     return this.#attempt.operation(operation, work, this.#parent);
+  }
+
+  /** Checks the first child that this try is about to request. */
+  #checkPath(scope: Scope, rejection: StepRecord | undefined): Promise<void> | undefined {
+    if (!rejection && !this.#hasRecordedChild) return checkNewOperation(this.#attempt, scope, this.#keyOf(0));
+    const index = this.#unstartedIndexes.at(-1);
+    const rerun = index === undefined ? undefined : this.#attempt.replay.records.get(this.#keyOf(index));
+    return rerun && checkRerun(this.#attempt, scope, rerun);
   }
 
   #keyOf(index: number): string {

@@ -81,6 +81,8 @@ export class RecordedPath {
   readonly #unreached = new Map<string, StepRecord>();
   /** Those of them that have or may have had an effect. */
   readonly #unreachedEffects = new Map<string, StepRecord>();
+  /** The unreached siblings with an effect that are not expected, because they may belong to an earlier try. */
+  readonly #otherEffects = new Map<string, StepRecord>();
   /**
    * A retry drops an approval in order to ask again, and cannot reach the later records before the answer. These are
    * such records by key, each with the number of approvals that come first.
@@ -130,14 +132,15 @@ export class RecordedPath {
       const belongsToOneTry = NESTED_CLEANUP_KEY.test(key);
       const mayFollowError = cleanup || state?.optional;
       const isParallel = began === rerunBegan || precedesEveryFailure(record, rerunNames, records);
-      const isCurrent = (began >= (record.attempt ? ownHorizon : horizon) || isParallel) && !mayFollowError;
+      const isCertain = began >= (record.attempt ? ownHorizon : horizon) || isParallel;
       const runsAgain = status === "failed" || status === "pending";
       // Changed code may replace a failed step, unless that would repeat the work inside it.
       const hasWork = runsAgain && records.hasCompletedWork(key);
-      if (isCurrent && !belongsToOneTry && (isFinished(record) || isOpen(record) || hasWork)) {
+      if (!mayFollowError && !belongsToOneTry && (isFinished(record) || isOpen(record) || hasWork)) {
         const gaps = records.gapsBefore(record);
-        if (gaps > 0) this.#conditional.set(key, { gaps, record });
-        else this.#expect(record);
+        if (isCertain && gaps > 0) this.#conditional.set(key, { gaps, record });
+        else if (isCertain) this.#expect(record);
+        else if (gaps === 0 && records.hasEffect(record)) this.#otherEffects.set(key, record);
       }
 
       if (runsAgain || tries > 1) {
@@ -175,9 +178,12 @@ export class RecordedPath {
     if (!["failed", "pending"].includes(status) || !["step", "call", "race"].includes(kind)) return [];
     if (isFailedChild(rerun)) return [];
 
-    const isSince = (record: StepRecord): boolean => (record.attempt ?? 0) > attempt && record.revision > revision;
+    // A retry inherits the revisions, but not the numbers of the attempts.
+    const isSince = (record: StepRecord): boolean =>
+      (status === "pending" || (record.attempt ?? 0) > attempt) && record.revision > revision;
     const isOtherItem = (record: StepRecord): boolean => record.name === name && record.digest !== digest;
-    return [...this.skippedEffects().filter((record) => isSince(record) && !isOtherItem(record))];
+    const unreached = [...this.#unreachedEffects.values(), ...this.#otherEffects.values()];
+    return unreached.filter((record) => isSince(record) && !isOtherItem(record));
   }
 
   reach({ key, number }: StepRecord): void {
@@ -286,6 +292,7 @@ export class RecordedPath {
     this.#conditional.delete(key);
     this.#unreached.delete(key);
     this.#unreachedEffects.delete(key);
+    this.#otherEffects.delete(key);
   }
 
   #addChild(record: StepRecord, hasOldFormat: boolean): void {

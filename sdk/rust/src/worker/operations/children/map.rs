@@ -24,7 +24,7 @@ use crate::worker::attempt::children::{ChildTask, PendingChild};
 use crate::worker::attempt::handle::Attempt;
 use crate::worker::attempt::outcomes::{CreatedChild, Outcomes};
 use crate::worker::attempt::state::AttemptState;
-use crate::worker::operations::going_on::check_new_record;
+use crate::worker::operations::going_on::{check_new_record, check_rerun};
 use crate::worker::operations::operation::{Listener, Operation};
 use crate::worker::operations::rejections::{caught_rejection, record_rejection};
 use crate::worker::replay::call_records::{CallRecord, MapInput, is_binding};
@@ -357,11 +357,13 @@ impl RunningMap {
         }
         self.is_new = false;
 
-        if self.progress.recorded.is_empty() {
-            self.run(pull).await
-        } else {
-            self.replay(pull).await
+        if !self.progress.recorded.is_empty() {
+            return self.replay(pull).await;
         }
+        if let Some((index, _)) = self.progress.not_started.front() {
+            check_rerun(&self.attempt, &pull.key, &self.key_of(*index)).await?;
+        }
+        self.run(pull).await
     }
 
     /// Records that these inputs get no child, and returns the error for the handler.

@@ -176,7 +176,7 @@ impl Replay {
             .as_ref()
             .is_none_or(|path| path.is_empty());
 
-        (has_no_path || (scope.is_restored && self.check_rerun(key).is_ok()))
+        (has_no_path || (scope.is_restored && self.check_rerun(key, key).is_ok()))
             && !scope.identity.is_question()
             && scope.written_before_question.is_none()
             && parent.caught_failures.is_empty()
@@ -316,11 +316,12 @@ impl Replay {
         matcher.map_or(Ok(()), RecordMatcher::check_effects)
     }
 
-    /// Fails if the operation `key` is about to run again although other code may have replaced it.
-    pub fn check_rerun(&self, key: &str) -> Result {
+    /// Fails if other code may have replaced the record `record_key`, which the operation `key` is
+    /// about to run again.
+    pub fn check_rerun(&self, key: &str, record_key: &str) -> Result {
         let parent = self.scope(key).parent();
-        let (Some(path), Some(record)) = (&self.scope(parent).recorded_path, self.records.get(key))
-        else {
+        let path = &self.scope(parent).recorded_path;
+        let (Some(path), Some(record)) = (path, self.records.get(record_key)) else {
             return Ok(());
         };
 
