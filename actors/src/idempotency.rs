@@ -6,9 +6,10 @@ use std::sync::Arc;
 use muster_protocol::base::error_code::Refusal;
 use muster_protocol::base::idempotency::{KeyDecision, StoredResponse};
 use muster_protocol::base::referenced_records::ReferencedRecords;
+use muster_store::StoreResult;
+use muster_store::types::KeyedRequest;
 
 use crate::context::Context;
-use crate::ports::store::{KeyedRequest, StoreResult};
 
 pub struct IdempotentRequests {
     context: Arc<Context>,

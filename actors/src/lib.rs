@@ -1,5 +1,5 @@
-//! The services and supervised actors of a node, and the ports (traits) through which they reach
-//! the store, the cluster and the clock. This crate contains no HTTP, SQL or Redis code.
+//! The services and supervised actors of a node. They call the store directly, and reach the cluster
+//! through a port (a trait). This crate contains no HTTP, SQL or Redis code.
 //!
 //! Actors handle subscriptions, authorization, ordering and supervision. Outgoing frames do not
 //! pass through actors, and are written directly to connections (see [`egress`]). The actor
@@ -10,7 +10,7 @@
 //! # Layout
 //! The modules are listed from the lowest layer up.
 //!
-//! * [`ports`]: the traits for the store, the cluster, time and randomness
+//! * [`ports`]: the traits for the cluster, object storage and traces
 //! * [`metric_definitions`]: the metrics that a node exports
 //! * [`egress`]: writes frames to connections
 //! * [`connections`]: the registry of open connections

@@ -1,69 +1,16 @@
 //! Defines the name, unit, labels and help text of this crate's metrics. An agent, user or topic is
 //! never used as a label, because such a label would have too many values.
 
-use std::sync::LazyLock;
-
+use muster_platform::metrics;
+use muster_platform::metrics::{Label, histogram};
 use muster_protocol::tasks::record::warnings::{OTHER_CODE, known_codes};
 use muster_protocol::wire::websocket::CloseCode;
+use muster_store::metrics::STORE_FAILURES;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
-use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
+use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::Registry;
-
-/// A single label that has a small, fixed set of values.
-pub type Label = [(&'static str, &'static str); 1];
-
-/// Counts failed store calls, and the requests that are rejected because of such a failure. This is
-/// a static, because the code that counts them has no access to a node's metrics.
-pub static STORE_FAILURES: LazyLock<Counter> = LazyLock::new(Counter::default);
-
-/// Declares a struct of metrics together with its `register` function, so that each metric is
-/// written only once.
-///
-/// Each metric has the form `field: Type = "name" in Unit, "help", value`. The unit and the value
-/// are optional. Any other fields follow after `with`.
-#[macro_export]
-macro_rules! metrics {
-    (@value $type:ty) => { <$type>::default() };
-    (@value $type:ty, $value:expr) => { $value };
-    (
-        $(#[$attribute:meta])*
-        pub struct $struct:ident {
-            $($vis:vis $field:ident: $type:ty = $name:literal $(in $unit:ident)?, $help:literal $(, $value:expr)?;)*
-        }
-        $(with |$registry:pat_param| {
-            $($(#[$doc:meta])* pub $other:ident: $other_type:ty = $other_value:expr;)*
-        })?
-    ) => {
-        $(#[$attribute])*
-        pub struct $struct {
-            $(#[doc = $help] $vis $field: $type,)*
-            $($($(#[$doc])* pub $other: $other_type,)*)?
-        }
-
-        impl $struct {
-            pub fn register(registry: &mut prometheus_client::registry::Registry) -> Self {
-                $(
-                    let $field = $crate::metrics!(@value $type $(, $value)?);
-                    match [$(prometheus_client::registry::Unit::$unit)?].into_iter().next() {
-                        Some(unit) => registry.register_with_unit($name, $help, unit, $field.clone()),
-                        None => registry.register($name, $help, $field.clone()),
-                    }
-                )*
-                $(let $registry = registry; $(let $other = $other_value;)*)?
-                Self { $($field,)* $($($other,)*)? }
-            }
-        }
-    };
-}
-
-/// Returns a histogram whose first bucket ends at `first`. Each later bucket's upper bound is twice
-/// the previous one.
-#[must_use]
-pub fn histogram(first: f64, buckets: u16) -> Histogram {
-    Histogram::new(exponential_buckets(first, 2.0, buckets))
-}
 
 /// Returns counters that all start at zero, so that a rate also shows their first increase.
 fn counters_from_zero(

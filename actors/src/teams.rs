@@ -28,6 +28,7 @@
 use std::sync::Arc;
 
 use async_trait::async_trait;
+use muster_platform::environment::Environment;
 use muster_protocol::agents::handlers::ON_VOTE;
 use muster_protocol::base::amount::Amount;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
@@ -46,6 +47,8 @@ use muster_protocol::teams::{
 use muster_protocol::wire::topic::{
     agent_topic, event, hirer_topic, team_member_topic, team_topic,
 };
+use muster_store::types::{PageRequest, RECORD_BYTES, ResultPage};
+use muster_store::{StoreError, StoreResult};
 use serde::Deserialize;
 
 use crate::agents::counterpart::{unknown_agent_error, work_not_accepted_error};
@@ -53,9 +56,6 @@ use crate::context::Context;
 use crate::money::deal_effects::DealEffects;
 use crate::money::ledger::{Ledger, MovementRequest};
 use crate::money::payments::PAYMENT_CAPABILITY;
-use crate::ports::environment::Environment;
-use crate::ports::store::storage::RECORD_BYTES;
-use crate::ports::store::{PageRequest, ResultPage, StoreError, StoreResult};
 use crate::reports::analytics::Analytics;
 use crate::runtime::rate_limits::RateLimitBuckets;
 use crate::runtime::session::{SessionDecision, SessionRouter, SessionRules};

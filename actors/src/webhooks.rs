@@ -29,15 +29,14 @@ use muster_protocol::webhooks::{
     WebhookEventKind, WebhookEventSet, WebhookSettings, after_attempt,
 };
 use muster_protocol::wire::topic::{agent_topic, event, hirer_topic};
+use muster_store::types::{
+    AttemptEntry, DeliveryResult, LeasedDelivery, PageRequest, ResultPage, WebhookScope,
+};
+use muster_store::{StoreError, StoreResult};
 use serde_json::json;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 
 use crate::context::Context;
-use crate::ports::store::{
-    AttemptEntry, DeliveryResult, LeasedDelivery, PageRequest, ResultPage, StoreError, StoreResult,
-    WebhookScope,
-};
-use crate::runtime;
 
 /// Resolves to whether a delivery should still be sent. Awaited after connecting, just before
 /// sending the request.
@@ -260,7 +259,7 @@ impl Webhooks {
                 break;
             };
             let webhooks = self.clone();
-            runtime::spawn(async move { webhooks.send(claim, permit).await });
+            muster_platform::spawn(async move { webhooks.send(claim, permit).await });
         }
 
         Ok(count)

@@ -2,11 +2,11 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use muster_actors::ports::store::StoreResult;
-use muster_actors::runtime::failure_log::FailureLog;
 use muster_actors::services::Core;
+use muster_platform::failure_log::FailureLog;
 use muster_platform::system_clock;
 use muster_protocol::cluster::clocks::ClockOffsets;
+use muster_store::StoreResult;
 
 /// If the node cannot correct its clock, it logs an error when the clock is off by more than this.
 const SKEW_LOG_THRESHOLD_MS: i64 = 10_000;

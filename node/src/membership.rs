@@ -9,11 +9,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use muster_actors::ports::cluster::Cluster;
-use muster_actors::ports::store::{Store, StoreResult};
-use muster_actors::runtime;
-use muster_actors::runtime::background;
-use muster_actors::runtime::failure_log::FailureLog;
 use muster_cluster::links::nodes::ClusterNodes;
+use muster_platform::background;
+use muster_platform::failure_log::FailureLog;
+use muster_store::{Store, StoreResult};
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
@@ -31,11 +30,12 @@ pub struct Renewals {
 impl Renewals {
     /// Registers this node. Call this before the cluster is started, so that other nodes find the
     /// row when this node first contacts them.
-    pub async fn start(nodes: Arc<ClusterNodes>, store: Arc<dyn Store>) -> StoreResult<Self> {
+    pub async fn start(nodes: Arc<ClusterNodes>, store: Arc<Store>) -> StoreResult<Self> {
         renew(&nodes, store.as_ref()).await?;
 
         let stop = CancellationToken::new();
-        let task = runtime::spawn(background::scope(renew_until(nodes, store, stop.clone())));
+        let task =
+            muster_platform::spawn(background::scope(renew_until(nodes, store, stop.clone())));
         Ok(Self { stop, task })
     }
 
@@ -46,7 +46,7 @@ impl Renewals {
     }
 }
 
-async fn renew_until(nodes: Arc<ClusterNodes>, store: Arc<dyn Store>, stop: CancellationToken) {
+async fn renew_until(nodes: Arc<ClusterNodes>, store: Arc<Store>, stop: CancellationToken) {
     // Never interrupt a renewal. Its write could still arrive after the deletion below, and would
     // recreate the row.
     while stop
@@ -59,7 +59,7 @@ async fn renew_until(nodes: Arc<ClusterNodes>, store: Arc<dyn Store>, stop: Canc
     FAILURES.record(store.end_registration(nodes.me()).await);
 }
 
-async fn renew(nodes: &ClusterNodes, store: &dyn Store) -> StoreResult<()> {
+async fn renew(nodes: &ClusterNodes, store: &Store) -> StoreResult<()> {
     let rows = store.renew_registration(&nodes.begin_renewal()).await?;
     nodes.finish_renewal(rows);
     Ok(())

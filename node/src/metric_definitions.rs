@@ -8,8 +8,8 @@
 use std::sync::LazyLock;
 use std::sync::atomic::AtomicU64;
 
-use muster_actors::metric_definitions::{Label, histogram};
-use muster_actors::metrics;
+use muster_platform::metrics;
+use muster_platform::metrics::{Label, histogram};
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;

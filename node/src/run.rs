@@ -15,12 +15,10 @@ use muster_actors::metric_definitions::Metrics;
 use muster_actors::node::Actors;
 use muster_actors::node::parts::{NodeParts, ReportParts};
 use muster_actors::ports::cluster::{Cluster, SingleNode};
-use muster_actors::ports::environment::Environment;
-use muster_actors::ports::store::{AnalyticsStore, PageRequest, Store, StoreResult};
-use muster_actors::runtime;
 use muster_cluster::links::metric_definitions::ClusterMetrics;
 use muster_cluster::links::nodes::ClusterNodes;
 use muster_http::tcp::LazyTcpListener;
+use muster_platform::environment::Environment;
 use muster_platform::error::RunError;
 use muster_platform::load::system_load;
 use muster_platform::net::bind;
@@ -30,7 +28,8 @@ use muster_protocol::base::node_key::NodeKey;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::signing::ServerKey;
 use muster_protocol::wire::websocket::CloseCode;
-use muster_store::SqlStore;
+use muster_store::types::{AnalyticsStore, PageRequest};
+use muster_store::{Store, StoreResult};
 use prometheus_client::registry::Registry;
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
@@ -187,18 +186,18 @@ pub async fn start(config: Config, operator_token: Option<String>) -> Result<Nod
                 "cannot listen on {listen}: {error}. Set `http.metrics_listen` to another address"
             )
         })?;
-        runtime::spawn(serve_metrics(app.clone(), socket, stop.clone()));
+        muster_platform::spawn(serve_metrics(app.clone(), socket, stop.clone()));
     }
 
     if app.nodes.is_some() {
         longpoll::forwarding::listen(&app.longpolls);
-        runtime::spawn(send_clients_away_while_broken(app.clone()));
+        muster_platform::spawn(send_clients_away_while_broken(app.clone()));
     }
 
     let running_jobs = jobs::start(&app, &stop);
     // Do this last. From here on, the health probes report the node as started.
     let socket = startup_listener.finish(http_router.clone()).await?;
-    runtime::spawn(listener::serve(
+    muster_platform::spawn(listener::serve(
         http_router,
         socket,
         tls,
@@ -238,18 +237,16 @@ fn enable_io_uring() {
 
 /// Opens the main store and the analytics store. They use PostgreSQL if a URL is configured, and
 /// the embedded database otherwise.
-async fn open_store(
-    config: &Config,
-) -> Result<(Arc<dyn Store>, Arc<dyn AnalyticsStore>), RunError> {
+async fn open_store(config: &Config) -> Result<(Arc<Store>, Arc<dyn AnalyticsStore>), RunError> {
     let store = &config.store;
     let limits = &config.limits;
     let opened = match store.postgres() {
-        Some(settings) => SqlStore::postgres_with(&settings, limits).await?,
+        Some(settings) => Store::postgres_with(&settings, limits).await?,
         None => {
             if !store.migrate {
                 muster_store::sqlite::inspect::require_migrated(&store.data_dir)?;
             }
-            SqlStore::embedded_with(&store.data_dir, limits, store.allow_readable_files)?
+            Store::embedded_with(&store.data_dir, limits, store.allow_readable_files)?
         }
     };
 
@@ -343,7 +340,7 @@ async fn join_cluster(
 /// Returns the hash of the operator's token. Also returns the token itself if it was just
 /// generated.
 async fn resolve_operator_token(
-    store: &dyn Store,
+    store: &Store,
     given: Option<String>,
     entropy: [u8; 32],
 ) -> Result<(OperatorToken, Option<Secret>), RunError> {
@@ -383,7 +380,7 @@ async fn resolve_operator_token(
 
 /// Names the people who have a valid staff token. Replacing the operator token takes a restart, so
 /// whoever replaces a leaked one learns here who still has access.
-async fn log_staff_with_tokens(store: &dyn Store, now: Timestamp) -> StoreResult<()> {
+async fn log_staff_with_tokens(store: &Store, now: Timestamp) -> StoreResult<()> {
     let mut names = BTreeSet::new();
     let mut after = None;
     loop {

@@ -13,8 +13,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, SystemTime};
 
 use muster_actors::ports::traces::{EndedTask, TraceExporter};
-use muster_actors::runtime::failure_log::FailureLog;
 use muster_platform::error::RunError;
+use muster_platform::failure_log::FailureLog;
 use muster_platform::tls;
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::time::Timestamp;

@@ -14,10 +14,8 @@ use async_trait::async_trait;
 use muster_actors::context::Context;
 use muster_actors::metric_definitions::Metrics;
 use muster_actors::ports::cluster::SingleNode;
-use muster_actors::ports::environment::{Clock, Environment};
-use muster_actors::ports::store::analytics::{AnalyticsEntry, AnalyticsQuery};
-use muster_actors::ports::store::{AccountStore, AnalyticsStore, StoreError, StoreResult};
 use muster_actors::reports::analytics::{Analytics, CounterScope};
+use muster_platform::environment::{Clock, Environment};
 use muster_platform::system_clock;
 use muster_protocol::agents::account::{
     CredentialKind, CredentialOwner, Scopes, SecretHash, StoredCredential, User,
@@ -31,7 +29,8 @@ use muster_protocol::limits::Limits;
 use muster_protocol::reports::analytics::{
     AnalyticsEvent, AnalyticsInterval, AnalyticsPeriod, Figures,
 };
-use muster_store::{SqlAnalytics, SqlStore};
+use muster_store::types::{AnalyticsEntry, AnalyticsQuery, AnalyticsStore};
+use muster_store::{SqlAnalytics, Store, StoreError, StoreResult};
 
 /// A store that can be cut off.
 struct Cut {
@@ -126,13 +125,13 @@ impl Clock for Stopped {
 struct World {
     analytics: Arc<Analytics>,
     cut: Arc<Cut>,
-    store: Arc<SqlStore>,
+    store: Arc<Store>,
     _folder: tempfile::TempDir,
 }
 
 fn world(entries_max: usize) -> World {
     let folder = tempfile::tempdir().unwrap();
-    let store = Arc::new(SqlStore::embedded(folder.path(), &Limits::default()).unwrap());
+    let store = Arc::new(Store::embedded(folder.path(), &Limits::default()).unwrap());
     let figures = SqlAnalytics::embedded(folder.path()).unwrap();
     let cut = Arc::new(Cut {
         figures,
@@ -161,7 +160,7 @@ fn world(entries_max: usize) -> World {
     }
 }
 
-async fn agent(store: &SqlStore, n: u8, owner: Option<UserId>) -> AgentId {
+async fn agent(store: &Store, n: u8, owner: Option<UserId>) -> AgentId {
     let now = Timestamp::from_unix_ms(1_700_000_000_000);
     let json = format!(
         r#"{{"name":"A","did":"did:x:{n}","capabilities":[],"pricing_model":"fixed","base_price":"1"}}"#

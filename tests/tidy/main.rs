@@ -188,7 +188,12 @@ fn cargo_tree(arguments: &[&str]) -> BTreeSet<String> {
 }
 
 fn dependencies(package: &str) -> BTreeSet<String> {
-    let crates = cargo_tree(&["--package", package, "--edges", "normal"]);
+    let mut arguments = vec!["--package", package, "--edges", "normal"];
+    // These are above the store, and may reach the database drivers only through it.
+    if ["muster-actors", "muster-cluster"].contains(&package) {
+        arguments.extend(["--prune", "muster-store"]);
+    }
+    let crates = cargo_tree(&arguments);
     crates
         .iter()
         .filter_map(|line| line.split_whitespace().next())
@@ -233,23 +238,18 @@ fn layers_know_only_what_is_below_them() {
                 "redis",
                 "fastwebsockets",
                 "rmcp",
+                "ractor",
+                "muster-actors",
                 "muster-cluster",
             ],
         ),
         (
             "muster-cluster",
-            vec![
-                "hyper",
-                "axum",
-                "rusqlite",
-                "tokio-postgres",
-                "rmcp",
-                "muster-store",
-            ],
+            vec!["hyper", "axum", "rusqlite", "tokio-postgres", "rmcp"],
         ),
         (
             "muster-http",
-            vec!["rmcp", "muster-store", "muster-cluster"],
+            vec!["rmcp", "muster-actors", "muster-store", "muster-cluster"],
         ),
     ];
 

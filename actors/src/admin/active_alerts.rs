@@ -5,10 +5,10 @@ use muster_protocol::admin::live::{AlertRow, LiveRow};
 use muster_protocol::admin::{ListFilter, LiveList};
 use muster_protocol::base::json::Json;
 use muster_protocol::wire::topic::AnalyticsScope;
+use muster_store::StoreResult;
 
 use super::Admin;
 use super::cluster_queries::ClusterQuery;
-use crate::ports::store::StoreResult;
 use crate::reports::alert_subscription::{ActiveAlerts, ClusterAlerts};
 use crate::reports::alerts::AlertEvent;
 

@@ -12,11 +12,11 @@ use muster_protocol::admin::{ListFilter, LiveList};
 use muster_protocol::agents::capability::normalized;
 use muster_protocol::base::ids::{AgentId, UserId};
 use muster_protocol::reports::analytics::{AnalyticsInterval, Figures, global_totals_id};
+use muster_store::StoreResult;
+use muster_store::types::AnalyticsQuery;
 
 use super::Admin;
 use super::cluster_queries::ClusterQuery;
-use crate::ports::store::StoreResult;
-use crate::ports::store::analytics::AnalyticsQuery;
 
 /// The maximum number of capabilities that one node reports.
 const POOLS_MAX: usize = 5_000;

@@ -7,16 +7,17 @@
 
 use std::collections::{BTreeMap, HashMap};
 
+use muster_platform::failure_log::FailureLog;
 use muster_protocol::admin::stored::StoredRow;
 use muster_protocol::admin::{ListFilter, StoredList};
 use muster_protocol::reports::alerts::{
     self, AlertKind, AlertSeverity, AlertSubject, SustainedConditions,
 };
 use muster_protocol::reports::backlog::{BacklogCounts, BacklogQueue, by_capability};
+use muster_store::StoreResult;
+use muster_store::types::{AdminQuery, PageRequest};
 
 use super::Admin;
-use crate::ports::store::{AdminQuery, PageRequest, StoreResult};
-use crate::runtime::failure_log::FailureLog;
 
 /// At most this many queues can have an alert at once. The same limit applies to the owners that
 /// have a quota alert.

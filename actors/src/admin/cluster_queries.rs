@@ -16,15 +16,14 @@ use muster_protocol::admin::live::{NodePage, RowKey};
 use muster_protocol::admin::{ListFilter, LiveList};
 use muster_protocol::base::ids::{AgentId, ConnectionId, UserId};
 use muster_protocol::base::json::Json;
+use muster_store::StoreResult;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 use tokio::sync::mpsc;
 
 use super::Admin;
-use crate::ports::store::StoreResult;
 use crate::pubsub::{Subscription, TopicListener};
-use crate::runtime;
 
 const ALL_NODES_TOPIC: &str = "admin-nodes";
 const REQUEST: &str = "request";
@@ -106,7 +105,7 @@ impl TopicListener for ClusterQueryListener {
                 request,
             }) = payload.parse()
         {
-            runtime::spawn(async move {
+            muster_platform::spawn(async move {
                 match admin.respond_locally(&request).await {
                     Ok(part) => {
                         let reply = ClusterQueryReply {

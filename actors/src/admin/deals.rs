@@ -13,9 +13,9 @@ use muster_protocol::base::ids::{AgentId, UserId};
 use muster_protocol::money::ledger::Delta;
 use muster_protocol::money::negotiation::Negotiation;
 use muster_protocol::money::negotiation::agreement::Agreement;
+use muster_store::StoreResult;
 
 use super::Admin;
-use crate::ports::store::StoreResult;
 
 /// An agreement can be used again after its task has failed, so it can have many tasks.
 const AGREEMENT_TASKS_MAX: usize = 10;

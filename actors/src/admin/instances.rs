@@ -8,9 +8,9 @@ use muster_protocol::admin::stored::{InstanceRow, InstanceView};
 use muster_protocol::base::ids::UserId;
 use muster_protocol::base::json::Json;
 use muster_protocol::hosted::names::InstanceKey;
+use muster_store::{StoreError, StoreResult};
 
 use super::Admin;
-use crate::ports::store::{StoreError, StoreResult};
 
 const TIMERS_MAX: usize = 100;
 

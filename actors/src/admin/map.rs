@@ -12,10 +12,10 @@ use muster_protocol::base::ids::{AgentId, UserId};
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::reports::alerts::{WINDOW_MINUTES, failure_rate};
 use muster_protocol::reports::analytics::{AnalyticsInterval, Figures};
+use muster_store::StoreResult;
+use muster_store::types::{AgentMatch, AnalyticsQuery, MapAgentRecord, UserAgents};
 
 use super::Admin;
-use crate::ports::store::analytics::AnalyticsQuery;
-use crate::ports::store::{AgentMatch, MapAgentRecord, StoreResult, UserAgents};
 
 /// The agents that a map is about.
 enum MapSubject {

@@ -30,6 +30,8 @@ use muster_protocol::agents::capability::normalized;
 use muster_protocol::base::ids::{AgentId, ConnectionId, UserId};
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
+use muster_store::StoreResult;
+use muster_store::types::{AdminQuery, PageRequest, ResultPage};
 use tokio::sync::{Mutex, MutexGuard};
 
 use self::backlog::BacklogWatch;
@@ -37,7 +39,6 @@ pub use self::cluster_queries::detect_omitted_nodes;
 use self::cluster_queries::{ClusterQueries, ClusterQuery};
 use self::traffic_counts::TrafficCounts;
 use self::unclaimable::OnlineAgentsCache;
-use crate::ports::store::{AdminQuery, PageRequest, ResultPage, StoreResult};
 use crate::realtime::Realtime;
 use crate::services::Core;
 

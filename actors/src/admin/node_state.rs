@@ -14,11 +14,11 @@ use muster_protocol::admin::live::{
 use muster_protocol::admin::{ListFilter, LiveList};
 use muster_protocol::base::ids::{AgentId, ConnectionId, UserId};
 use muster_protocol::reports::alerts::AlertSubject;
+use muster_store::StoreResult;
 
 use super::Admin;
 use super::cluster_queries::ClusterQuery;
 use crate::connections::{ConnectionDescription, ListedConnection};
-use crate::ports::store::StoreResult;
 
 /// The maximum number of topics that are listed for a connection. This keeps a page of connections
 /// small enough for one message between nodes.

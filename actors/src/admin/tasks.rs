@@ -12,9 +12,10 @@ use muster_protocol::base::ids::UserId;
 use muster_protocol::tasks::access::is_workers_event;
 use muster_protocol::tasks::lifecycle::periods::{TaskPeriod, periods};
 use muster_protocol::tasks::record::{Task, TaskReader};
+use muster_store::StoreResult;
+use muster_store::types::{PageRequest, StepSelection};
 
 use super::Admin;
-use crate::ports::store::{PageRequest, StepSelection, StoreResult};
 use crate::tasks::access::{TaskInspector, TaskRole};
 
 const PERIODS_MAX: usize = 500;

@@ -20,11 +20,11 @@ use muster_protocol::admin::traffic::period::{
     PeriodCount, Refresh, base_range, recount_pause_ms_max,
 };
 use muster_protocol::base::time::Timestamp;
+use muster_store::types::TrafficSlice;
+use muster_store::{StoreError, StoreResult};
 use parking_lot::Mutex;
 use tokio::sync::RwLock;
 
-use crate::ports::store::{StoreError, StoreResult, TrafficSlice};
-use crate::runtime;
 use crate::services::Core;
 
 /// How many tasks, messages and ledger entries, each, a request reads.
@@ -95,7 +95,7 @@ impl TrafficCounts {
                 next_refresh_ms: requested_ms + PAUSE_MS_MIN,
                 errors_since_refresh: 0,
             };
-            runtime::spawn(counter.run());
+            muster_platform::spawn(counter.run());
         }
         Ok(count)
     }

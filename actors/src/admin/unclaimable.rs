@@ -8,6 +8,7 @@
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
+use muster_platform::cache::Cache;
 use muster_protocol::admin::live::LiveRow;
 use muster_protocol::admin::unclaimable::{
     AgentWorkers, ClaimObstacle, OnlineAgents, about_awaited_cleanup, is_overdue_direct_task,
@@ -21,12 +22,11 @@ use muster_protocol::queues::matching::meets_min_price;
 use muster_protocol::tasks::record::Task;
 use muster_protocol::tasks::record::queue_record::{Lane, QueueAudience};
 use muster_protocol::tasks::record::warnings::WarningView;
+use muster_store::{StoreResult, if_found};
 
 use super::Admin;
 use super::cluster_queries::ClusterQuery;
-use crate::ports::store::{StoreResult, if_found};
 use crate::queues::pool_topic;
-use crate::runtime::cache::Cache;
 
 /// A task whose audience has more online agents than this gets no explanation.
 const CANDIDATES_MAX: usize = 200;

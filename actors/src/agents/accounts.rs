@@ -12,11 +12,11 @@ use muster_protocol::agents::staff::{NewStaffToken, StaffToken, staff_issuer_id}
 use muster_protocol::base::error_code::Refusal;
 use muster_protocol::base::ids::{CredentialId, TaskId, UserId, WebhookId};
 use muster_protocol::base::time::Timestamp;
+use muster_store::StoreResult;
+use muster_store::types::{IssuedKeys, PageRequest, ResultPage, StreamTicket, WebhookScope};
 
 use super::notifications::AgentNotifications;
 use crate::context::Context;
-use crate::ports::store::staff_tokens::IssuedKeys;
-use crate::ports::store::{PageRequest, ResultPage, StoreResult, StreamTicket, WebhookScope};
 
 pub struct AccountService {
     context: Arc<Context>,

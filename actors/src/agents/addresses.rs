@@ -24,6 +24,7 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
+use muster_platform::cache::Cache;
 use muster_protocol::agents::agent::{Agent, AgentStatus};
 use muster_protocol::agents::audience::{AgentAudience, Viewer, is_agent_visible};
 use muster_protocol::agents::handlers::Handlers;
@@ -31,16 +32,13 @@ use muster_protocol::agents::protocol_version::ProtocolVersion;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, UserId};
 use muster_protocol::base::time::Timestamp;
-use muster_protocol::limits::Limit;
-use muster_protocol::limits::Limits;
+use muster_protocol::limits::{Limit, Limits};
 use muster_protocol::signing::PublicKey;
 use muster_protocol::tasks::record::queue_record::{Lane, QueueAudience};
+use muster_store::types::{BlockedPairs, MailboxSender, MailboxSize};
 use parking_lot::Mutex;
 
 use crate::context::Context;
-use crate::ports::store;
-use crate::ports::store::{BlockedPairs, MailboxSender};
-use crate::runtime::cache::Cache;
 
 /// The cached information about an agent that sends or receives messages.
 pub struct AgentAddress {
@@ -211,7 +209,7 @@ impl MailboxEstimate {
         Ok(())
     }
 
-    fn set_count(&mut self, waiting: store::MailboxSize, now_ms: u64) {
+    fn set_count(&mut self, waiting: MailboxSize, now_ms: u64) {
         self.by_kind = waiting
             .by_kind
             .map(|(messages, bytes)| MailboxUsage { messages, bytes });
@@ -487,7 +485,7 @@ mod tests {
         let bounds = bounds(100_000, 1_000_000, 10);
         let mut queue = MailboxEstimate::default();
         queue.set_count(
-            store::MailboxSize {
+            MailboxSize {
                 messages: 7,
                 bytes: 70,
                 by_kind: [(0, 0), (0, 0), (7, 70)],

@@ -13,11 +13,11 @@ use muster_protocol::agents::discovery::PresenceView;
 use muster_protocol::base::error_code::Refusal;
 use muster_protocol::base::ids::AgentId;
 use muster_protocol::base::time::Timestamp;
+use muster_store::types::BlockedPairs;
 use smol_str::SmolStr;
 
 use crate::context::Context;
 use crate::egress::SubscriberHandle;
-use crate::ports::store::BlockedPairs;
 use crate::presence::{HiddenKeys, Presence, WatchGuard};
 
 pub struct AgentBlocks {

@@ -17,12 +17,12 @@ use muster_protocol::base::ids::AgentId;
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::wire::topic::{DISCOVERY, event};
+use muster_store::StoreError;
 use serde::Serialize;
 use tokio::sync::Notify;
 
 use super::notifications::AgentNotifications;
 use crate::context::Context;
-use crate::ports::store::StoreError;
 use crate::presence::Presence;
 
 /// The number of locks that serialize updates to agents. Each agent's id selects one of these

@@ -8,10 +8,8 @@ use muster_protocol::agents::agent::{Agent, AgentStatus, check_not_self};
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::AgentId;
 use muster_protocol::base::time::Timestamp;
-
-use crate::ports::store::{
-    MessageFilter, MessageParty, PageRequest, Store, StoreError, TaskFilter,
-};
+use muster_store::types::{MessageFilter, MessageParty, PageRequest, TaskFilter};
+use muster_store::{Store, StoreError};
 
 /// How two agents know each other.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -39,7 +37,7 @@ pub fn work_not_accepted_error(field: &'static str) -> Refusal {
 
 /// Returns whether `agent` has received a message from `other`, or shares a task with it.
 pub async fn are_acquainted(
-    store: &dyn Store,
+    store: &Store,
     agent: AgentId,
     other: AgentId,
 ) -> Result<bool, Refusal> {
@@ -90,7 +88,7 @@ pub async fn are_acquainted(
 /// `other` is unknown, hidden or blocked in either direction. Those three cases return the same
 /// error, so that the caller cannot tell them apart.
 pub async fn counterpart(
-    store: &dyn Store,
+    store: &Store,
     now: Timestamp,
     from: &Agent,
     other: AgentId,

@@ -19,11 +19,12 @@ use muster_protocol::base::ids::{AgentId, UserId};
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::limit;
 use muster_protocol::signing::PublicKey;
+use muster_store::types::{PageRequest, ResultPage};
+use muster_store::{StoreError, StoreResult};
 
 use super::counterpart::are_acquainted;
 use super::notifications::AgentNotifications;
 use crate::context::Context;
-use crate::ports::store::{PageRequest, ResultPage, StoreError, StoreResult};
 
 pub struct AgentDirectory {
     context: Arc<Context>,

@@ -19,13 +19,13 @@ use muster_protocol::money::payment_channel::machine::channel_payload;
 use muster_protocol::wire::topic::event::{
     NEGOTIATION_STARTED, PAYMENT_CHANNEL_CLOSING, PAYMENT_CHANNEL_OFFERED,
 };
+use muster_store::types::Invitation;
+use muster_store::{StoreError, StoreResult};
 use parking_lot::Mutex;
 use serde::Deserialize;
 
 use crate::context::Context;
 use crate::egress::SubscriberHandle;
-use crate::ports::store::invitations::Invitation;
-use crate::ports::store::{StoreError, StoreResult};
 
 /// The maximum number of pending invitations that an agent is sent when it subscribes. Invitations
 /// are grouped by their kind (negotiation or payment channel) and by the agent's role, and the

@@ -23,6 +23,7 @@ use muster_protocol::base::error_code::Refusal;
 use muster_protocol::base::ids::{AgentId, CredentialId, TaskId, UserId};
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::cluster::{ChangeNotification, NodeMessage};
+use muster_store::StoreError;
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
 
@@ -30,9 +31,7 @@ use super::addresses::AddressCache;
 use super::blocks::AgentBlocks;
 use crate::connections::ConnectionRegistry;
 use crate::context::Context;
-use crate::ports::store::StoreError;
 use crate::presence::online::OnlineTracker;
-use crate::runtime;
 use crate::streams::StreamService;
 
 /// The maximum number of queued reloads. If the queue is full, a reload is dropped and an error is
@@ -136,7 +135,7 @@ impl AgentNotifications {
         });
 
         let weak = Arc::downgrade(&notifications);
-        runtime::spawn(async move {
+        muster_platform::spawn(async move {
             while let Some(reload) = reloads.recv().await {
                 let Some(notifications) = weak.upgrade() else {
                     return;

@@ -26,6 +26,7 @@ use std::net::IpAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 
+use muster_platform::environment::Environment;
 use muster_protocol::agents::account::Principal;
 use muster_protocol::base::ids::{AgentId, CredentialId, UserId};
 use muster_protocol::base::node_key::NodeKey;
@@ -38,7 +39,6 @@ use slab::Slab;
 
 pub use self::listing::{ConnectionDescription, ListedConnection};
 pub use self::requests::RequestRegistration;
-use crate::ports::environment::Environment;
 
 /// A connection that the registry can close.
 pub trait ClientConnection: Send + Sync + 'static {
@@ -518,7 +518,9 @@ mod tests {
 
     #[test]
     fn places_are_never_more_than_may_be_and_none_is_lost() {
-        let connections = Arc::new(ConnectionRegistry::new(Environment::frozen()));
+        let connections = Arc::new(ConnectionRegistry::new(
+            crate::runtime::frozen::environment(),
+        ));
         let credential = CredentialId::from_bytes([1; 16]);
         let node = NodeKey {
             name: "b".into(),

@@ -7,9 +7,8 @@
 use std::collections::HashSet;
 use std::hash::{DefaultHasher, Hash, Hasher};
 
+use muster_platform::cache::Cache;
 use muster_protocol::base::ids::AgentId;
-
-use crate::runtime::cache::Cache;
 
 /// A set of hashed topic names. Each name is converted to its canonical form first, so that
 /// different spellings of the same id give the same hash.

@@ -5,9 +5,8 @@
 //! failed or was slow, the backlog is measured from the start of the previous run instead. This
 //! time is only an approximation, but counting the expired rows would require reading all of them.
 
+use muster_platform::environment::Environment;
 use parking_lot::Mutex;
-
-use crate::ports::environment::Environment;
 
 /// When a run of a retention job ends, the backlog is reset to zero only if the run took at most
 /// this long. During a longer run, more data has expired, so deletion is still behind.

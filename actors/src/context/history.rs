@@ -13,14 +13,12 @@ use std::sync::{Arc, OnceLock};
 use muster_protocol::base::database_history::{CommitLoss, DatabaseHistory};
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::conversations::conversation::version_after_restore;
+use muster_store::{Store, StoreResult};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use crate::ports::store::{Store, StoreResult};
-use crate::runtime;
-
 pub struct History {
-    store: Arc<dyn Store>,
+    store: Arc<Store>,
     current: watch::Receiver<DatabaseHistory>,
     /// Who has proved a loss that is not stored yet.
     unreported_witness: Mutex<Option<&'static str>>,
@@ -31,7 +29,7 @@ pub struct History {
 }
 
 impl History {
-    pub(super) fn new(store: Arc<dyn Store>) -> Self {
+    pub(super) fn new(store: Arc<Store>) -> Self {
         Self {
             current: store.database_history(),
             store,
@@ -83,7 +81,7 @@ impl History {
         let mut handled_era = era_of(*changes.borrow_and_update());
         let weak_service = Arc::downgrade(service);
 
-        runtime::spawn(async move {
+        muster_platform::spawn(async move {
             while changes.changed().await.is_ok() {
                 let era = era_of(*changes.borrow_and_update());
                 let Some(service) = weak_service.upgrade() else {

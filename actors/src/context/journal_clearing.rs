@@ -7,26 +7,27 @@
 
 use std::sync::Arc;
 
+use muster_platform::environment::Environment;
+use muster_platform::group_commit;
+use muster_platform::group_commit::{BatchCommitter, BatchLimits, WriteQueue, WriteWeight};
+use muster_platform::reply::Reply;
+use muster_store::{Store, StoreError, StoreResult};
 use tokio::sync::Mutex;
 
 use crate::metric_definitions::Metrics;
-use crate::ports::environment::Environment;
-use crate::ports::store::{Store, StoreError, StoreResult};
-use crate::runtime::group_commit::{self, BatchCommitter, BatchLimits, WriteQueue, WriteWeight};
 use crate::runtime::pacing::Pacer;
-use crate::runtime::reply::Reply;
 
 pub(crate) struct JournalClearing(WriteQueue<Reply<(), StoreError>>);
 
 impl JournalClearing {
-    pub fn start(store: Arc<dyn Store>, environment: &Environment, metrics: &Metrics) -> Self {
+    pub fn start(store: Arc<Store>, environment: &Environment, metrics: &Metrics) -> Self {
         Self(group_commit::start(
             JournalClearer {
                 store,
                 pacer: Pacer::new(environment).into(),
             },
             BatchLimits::UNLIMITED,
-            metrics,
+            &metrics.crashes,
         ))
     }
 
@@ -38,7 +39,7 @@ impl JournalClearing {
 }
 
 struct JournalClearer {
-    store: Arc<dyn Store>,
+    store: Arc<Store>,
     pacer: Mutex<Pacer>,
 }
 

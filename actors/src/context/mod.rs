@@ -18,6 +18,8 @@ pub(crate) mod stranger_storage;
 
 use std::sync::Arc;
 
+use muster_platform::cache::Cache;
+use muster_platform::environment::Environment;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::limit;
@@ -25,6 +27,7 @@ use muster_protocol::limits::{EstimatedTotal, Limits};
 use muster_protocol::step_records::writes::StepWrites;
 use muster_protocol::tasks::record::Task;
 use muster_protocol::tasks::record::warnings::TaskWarning;
+use muster_store::Store;
 use tokio::sync::{Notify, broadcast};
 
 use crate::context::expiry_backlog::ExpiryBacklog;
@@ -34,10 +37,7 @@ use crate::context::quotas::Quotas;
 use crate::context::stranger_storage::StrangerStorage;
 use crate::metric_definitions::Metrics;
 use crate::ports::cluster::Cluster;
-use crate::ports::environment::Environment;
-use crate::ports::store::Store;
 use crate::pubsub::PubSub;
-use crate::runtime::cache::Cache;
 
 /// The maximum number of tasks for which the size of the step records is cached.
 const STEP_SIZE_CACHE_CAPACITY: usize = 16_384;
@@ -47,7 +47,7 @@ const ERASED_BATCHES_MAX: usize = 256;
 
 pub struct Context {
     /// Private to this crate, so that request handlers have to go through a service.
-    pub(crate) store: Arc<dyn Store>,
+    pub(crate) store: Arc<Store>,
     pub cluster: Arc<dyn Cluster>,
     pub environment: Environment,
     pub limits: Arc<Limits>,
@@ -71,7 +71,7 @@ impl Context {
     /// Creates the context. Pubsub topics are spread over `shards` actors.
     #[must_use]
     pub fn new(
-        store: Arc<dyn Store>,
+        store: Arc<Store>,
         cluster: Arc<dyn Cluster>,
         environment: Environment,
         limits: Limits,

@@ -13,18 +13,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use muster_platform::cache::Cache;
+use muster_platform::environment::Environment;
+use muster_platform::failure_log::FailureLog;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::AgentId;
 use muster_protocol::limit;
 use muster_protocol::limits::{EstimatedTotal, Limit, Limits};
+use muster_store::types::{QuotaOwner, StorageRecount, StorageTotals};
+use muster_store::{Store, StoreResult};
 use parking_lot::Mutex;
 
-use crate::ports::environment::Environment;
-use crate::ports::store::storage::{QuotaOwner, StorageRecount, StorageTotals};
-use crate::ports::store::{Store, StoreResult};
-use crate::runtime;
-use crate::runtime::cache::Cache;
-use crate::runtime::failure_log::FailureLog;
 use crate::runtime::pacing::Pacer;
 
 const CACHED_OWNERS_MAX: usize = 65_536;
@@ -71,7 +70,7 @@ enum CountReason {
 }
 
 pub struct Quotas {
-    store: Arc<dyn Store>,
+    store: Arc<Store>,
     environment: Environment,
     limits: Arc<Limits>,
     /// Bytes that each owner has added and that are not in the store yet.
@@ -82,7 +81,7 @@ pub struct Quotas {
 
 impl Quotas {
     pub(crate) fn new(
-        store: Arc<dyn Store>,
+        store: Arc<Store>,
         environment: Environment,
         limits: Arc<Limits>,
     ) -> Arc<Self> {
@@ -265,7 +264,7 @@ impl Quotas {
         guard: tokio::sync::OwnedMutexGuard<()>,
     ) -> tokio::task::JoinHandle<()> {
         let quotas = self.clone();
-        runtime::spawn(async move {
+        muster_platform::spawn(async move {
             static FAILURES: FailureLog = FailureLog::new("stored bytes");
             FAILURES.record(quotas.refresh(owner).await);
             drop(guard);

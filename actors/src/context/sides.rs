@@ -4,9 +4,9 @@ use muster_protocol::agents::account::Principal;
 use muster_protocol::agents::audience::Viewer;
 use muster_protocol::base::ids::AgentId;
 use muster_protocol::tasks::record::Side;
+use muster_store::{StoreResult, if_found};
 
 use super::Context;
-use crate::ports::store::{StoreResult, if_found};
 
 impl Context {
     /// Returns the agent with its current owner. An erased agent has no owner.

@@ -14,18 +14,17 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use muster_platform::cache::Cache;
+use muster_platform::environment::Environment;
+use muster_platform::failure_log::FailureLog;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::limits::EstimatedTotal;
 use muster_protocol::tasks::record::Task;
 use muster_protocol::tasks::record::trigger::Stranger;
+use muster_store::Store;
+use muster_store::types::QuotaOwner;
 
 use super::quotas::Quotas;
-use crate::ports::environment::Environment;
-use crate::ports::store::Store;
-use crate::ports::store::storage::QuotaOwner;
-use crate::runtime;
-use crate::runtime::cache::Cache;
-use crate::runtime::failure_log::FailureLog;
 
 const CACHED_OWNERS_MAX: usize = 65_536;
 /// Every stranger may use the pool's size divided by this number, even if the pool is full. Tasks
@@ -100,7 +99,7 @@ impl PoolEstimate {
 }
 
 pub(crate) struct StrangerStorage {
-    store: Arc<dyn Store>,
+    store: Arc<Store>,
     environment: Environment,
     quotas: Arc<Quotas>,
     pools: Cache<QuotaOwner, PoolEstimate>,
@@ -108,7 +107,7 @@ pub(crate) struct StrangerStorage {
 
 impl StrangerStorage {
     pub(super) fn new(
-        store: Arc<dyn Store>,
+        store: Arc<Store>,
         environment: Environment,
         quotas: Arc<Quotas>,
     ) -> Arc<Self> {
@@ -215,7 +214,7 @@ impl StrangerStorage {
         }
 
         let storage = self.clone();
-        Some(runtime::spawn(async move {
+        Some(muster_platform::spawn(async move {
             static FAILURES: FailureLog = FailureLog::new("strangers' stored bytes");
             let counted = storage.store.count_stranger_bytes(owner).await;
 

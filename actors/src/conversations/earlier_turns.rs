@@ -7,9 +7,9 @@ use muster_protocol::conversations::end_user::EndUser;
 use muster_protocol::tasks::record::app_options::AppOptions;
 use muster_protocol::tasks::record::budget::Budget;
 use muster_protocol::tasks::record::{Task, TaskRequest};
+use muster_store::if_found;
 
 use super::Conversations;
-use crate::ports::store::if_found;
 
 #[derive(Default)]
 pub(super) struct EarlierTurns {

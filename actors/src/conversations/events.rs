@@ -29,11 +29,11 @@ use muster_protocol::conversations::conversation::CachedCopyStatus;
 use muster_protocol::conversations::view::{TurnChange, TurnView};
 use muster_protocol::outsiders::end_user::task_for_end_user;
 use muster_protocol::outsiders::output::questions_for_outsider;
+use muster_store::{StoreError, StoreResult};
 use serde_json::json;
 use tokio::sync::mpsc;
 
 use super::Conversations;
-use crate::ports::store::{StoreError, StoreResult};
 use crate::pubsub::{Subscription, TopicListener};
 use crate::tasks::turn_notifications::{TURN_EVENT, UPDATED_EVENT, conversation_topic};
 

@@ -34,12 +34,11 @@ use muster_protocol::protocol_endpoints::follower::TaskOutput;
 use muster_protocol::protocol_endpoints::history::Turn;
 use muster_protocol::streams::fold::PartFolder;
 use muster_protocol::tasks::record::{Task, TaskOutcome};
+use muster_store::types::{HistoryRequest, PageRequest, ResultPage, StoredTurn};
+use muster_store::{StoreError, StoreResult};
 use serde::{Deserialize, Serialize};
 
 use super::Conversations;
-use crate::ports::store::{
-    HistoryRequest, PageRequest, ResultPage, StoreError, StoreResult, StoredTurn,
-};
 use crate::tasks::access::TaskRequester;
 
 /// The maximum number of turns in a snapshot of the history. A protocol endpoint sends a snapshot

@@ -6,10 +6,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use muster_protocol::base::json::Json;
 use muster_protocol::conversations::conversation::{Conversation, ConversationOwner};
 use muster_protocol::conversations::listing::{TitleSearch, revision};
+use muster_store::StoreResult;
+use muster_store::types::{PageRequest, ResultPage};
 use tokio::sync::Notify;
 
 use super::Conversations;
-use crate::ports::store::{PageRequest, ResultPage, StoreResult};
 use crate::pubsub::TopicListener;
 use crate::tasks::turn_notifications::list_topic;
 

@@ -46,14 +46,15 @@ use muster_protocol::tasks::cleanups::progress::check_none_needed_by_undos;
 use muster_protocol::tasks::lifecycle::event::JobEvent;
 use muster_protocol::tasks::record::TaskOutcome;
 use muster_protocol::tasks::refunds::check_none_disputed;
+use muster_store::types::{ErasedTasks, LockPolicy, ScheduleSelection, TurnRemoval};
+use muster_store::{Store, StoreResult};
 use tokio_util::sync::CancellationToken;
 
+pub use self::history::{HistoryPage, HistoryPageParams};
 use crate::context::Context;
 use crate::context::expiry_backlog::ExpiringData;
 use crate::context::settings::ConversationSettings;
 use crate::files::Files;
-use crate::ports::store::schedules::ScheduleSelection;
-use crate::ports::store::{ErasedTasks, LockPolicy, Store, StoreResult, TurnRemoval};
 use crate::queues::{Queues, Submissions};
 use crate::runtime::rate_limits::RateLimitBuckets;
 use crate::streams::StreamService;
@@ -66,8 +67,6 @@ use crate::tasks::factory::TaskFactory;
 use crate::tasks::files::TaskFiles;
 use crate::tasks::submitter::Submitter;
 use crate::tasks::turn_notifications::{UPDATED_EVENT, notify_changed, notify_list_changed};
-
-pub use self::history::{HistoryPage, HistoryPageParams};
 
 /// The maximum number of conversations that the retention job deletes together.
 const DELETION_BATCH_SIZE: usize = 1_024;
@@ -100,7 +99,7 @@ pub struct Conversations {
 }
 
 impl Conversations {
-    fn store(&self) -> &dyn Store {
+    fn store(&self) -> &Store {
         self.context.store.as_ref()
     }
 

@@ -19,9 +19,10 @@ use muster_protocol::base::json::Json;
 use muster_protocol::protocol_endpoints::target::TaskTarget;
 use muster_protocol::tasks::record::NOBODY;
 use muster_protocol::tasks::record::queue_record::QueueAudience;
+use muster_store::StoreResult;
+use muster_store::types::CapabilitySearch;
 
 use super::Conversations;
-use crate::ports::store::{CapabilitySearch, StoreResult};
 use crate::tasks::access::TurnSender;
 
 const SCHEMAS_MAX: usize = 100;

@@ -37,10 +37,10 @@ use muster_protocol::tasks::record::links::TaskLinks;
 use muster_protocol::tasks::record::post_chain::PostChain;
 use muster_protocol::tasks::record::questions::{Respondent, fingerprint};
 use muster_protocol::tasks::record::{Task, TaskRequest};
+use muster_store::StoreError;
+use muster_store::types::RECORD_BYTES;
 
 use super::Conversations;
-use crate::ports::store::StoreError;
-use crate::ports::store::storage::RECORD_BYTES;
 use crate::tasks::access::{TaskRequester, TurnSender};
 use crate::tasks::end_user_quotas::EndUserQuotaGuard;
 use crate::tasks::files::Uploader;

@@ -16,11 +16,10 @@ use muster_protocol::files::references::MentionedFiles;
 use muster_protocol::limit;
 use muster_protocol::limits::check_document;
 use muster_protocol::tasks::worker_check::check_worker;
+use muster_store::types::{ROW_BYTES, TurnStateKey};
 
 use super::Conversations;
 use crate::files::holding::hold_for_worker;
-use crate::ports::store::TurnStateKey;
-use crate::ports::store::storage::ROW_BYTES;
 
 fn state_key(agent: &Agent, task: TaskId, name: String) -> Result<TurnStateKey, Refusal> {
     check_name(&name)?;

@@ -13,9 +13,9 @@ use muster_protocol::conversations::request::TurnRequest;
 use muster_protocol::protocol_endpoints::target::TaskTarget;
 use muster_protocol::tasks::record::TaskRequest;
 use muster_protocol::tasks::record::queue_record::QueueRecord;
+use muster_store::types::CapabilitySearch;
 
 use super::Conversations;
-use crate::ports::store::CapabilitySearch;
 use crate::tasks::access::TurnSender;
 
 const TARGETS_MAX: usize = 1_000;

@@ -10,9 +10,9 @@ use muster_protocol::conversations::request::{TurnBusyPolicy, TurnInput, TurnReq
 use muster_protocol::conversations::warnings::TurnWarning;
 use muster_protocol::protocol_endpoints::context::has_new_system_text;
 use muster_protocol::protocol_endpoints::history::NewUserMessage;
+use muster_store::{StoreError, StoreResult};
 
 use super::Conversations;
-use crate::ports::store::{StoreError, StoreResult};
 
 impl Conversations {
     /// Tries the selectors in `names` in order, and returns the first turn that matches.

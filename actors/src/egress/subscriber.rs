@@ -12,7 +12,8 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
-use muster_protocol::base::error_code::ErrorCode;
+use muster_platform::reply::Reply;
+use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::json::Json;
 use muster_protocol::wire::phoenix::encode::ReplyStatus;
 use muster_protocol::wire::phoenix::{Ref, SerializerVersion, encode, event};
@@ -290,6 +291,23 @@ impl SubscriberHandle {
             return self.reply(reference, status, response);
         }
         self.reply_soon_with(reference, status, response.as_bytes())
+    }
+
+    /// Returns a handle that sends its result as the reply to a push. The reply is buffered briefly,
+    /// so that all replies from one transaction need only a few socket writes.
+    pub fn reply_later<T: Send + 'static>(
+        self: &Arc<Self>,
+        reference: &Ref,
+        to_response: impl FnOnce(&T) -> Json + Send + 'static,
+    ) -> Reply<T> {
+        let (subscriber, reference) = (self.clone(), reference.clone());
+        Reply::new(move |result: Result<T, Refusal>| {
+            let (status, response) = match result {
+                Ok(value) => (ReplyStatus::Ok, to_response(&value)),
+                Err(refusal) => (ReplyStatus::Error, refusal.response()),
+            };
+            subscriber.reply_soon(&reference, status, &response);
+        })
     }
 
     /// Like [`Self::reply_soon`], but the response is given as JSON text.

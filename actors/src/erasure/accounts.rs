@@ -24,14 +24,14 @@ use muster_protocol::reports::analytics::AnalyticsInterval;
 use muster_protocol::tasks::lifecycle::event::WorkerAction;
 use muster_protocol::tasks::record::Task;
 use muster_protocol::wire::topic::{event, team_member_topic, team_topic};
+use muster_store::StoreResult;
+use muster_store::types::{
+    AccountId, AnalyticsQuery, ErasureSubject, FileSelection, PageRequest, TaskSelection,
+};
 use smol_str::SmolStr;
 
 use super::tasks::{ErasureProgress, ignore_if_gone};
 use super::{Erasure, unsettled_money_error};
-use crate::ports::store::analytics::AnalyticsQuery;
-use crate::ports::store::erasure::{AccountId, ErasureSubject, TaskSelection};
-use crate::ports::store::files::FileSelection;
-use crate::ports::store::{PageRequest, StoreResult};
 use crate::runtime::pacing::Pacer;
 
 /// The maximum number of accounts that are erased together.

@@ -26,18 +26,16 @@ use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, ConversationId, TaskId};
 use muster_protocol::conversations::conversation::ConversationOwner;
 use muster_protocol::tasks::cleanups::progress::check_no_pending_cleanups;
+use muster_store::types::{
+    ErasureSubject, FileSelection, IdentifyingRecord, ScheduleSelection, TaskSelection,
+    UnattributedData, UnsettledFunds,
+};
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
 use self::tasks::ErasureProgress;
 use crate::hosted::HostedAgents;
-use crate::ports::store::erasure::{
-    ErasureSubject, IdentifyingRecord, TaskSelection, UnattributedData, UnsettledFunds,
-};
-use crate::ports::store::files::FileSelection;
-use crate::ports::store::schedules::ScheduleSelection;
 use crate::realtime::Realtime;
-use crate::runtime;
 use crate::services::Core;
 
 /// How long a request waits for its erasure to finish. This is shorter than the usual timeouts of
@@ -287,7 +285,7 @@ impl Erasure {
         let erasure = self.clone();
         let mut running = self.running.lock();
         let started = running.entry(subject.clone()).or_insert_with(|| {
-            let task = runtime::spawn(async move {
+            let task = muster_platform::spawn(async move {
                 let result = std::panic::AssertUnwindSafe(Box::pin(erasure.run(&subject)))
                     .catch_unwind()
                     .await;

@@ -16,12 +16,12 @@ use muster_protocol::base::ids::{AgentId, TaskId};
 use muster_protocol::tasks::cleanups::progress::check_none_needed_by_undos;
 use muster_protocol::tasks::record::{Task, TaskOutcome};
 use muster_protocol::tasks::refunds::{check_none_disputed, in_review_error};
+use muster_store::if_found;
+use muster_store::types::{LISTED_RECORDS_MAX, TaskErasureStep, TaskSelection};
 use smol_str::SmolStr;
 
 use super::{Erasure, ErasureRemainders};
 use crate::conversations::TurnDeletion;
-use crate::ports::store::erasure::{LISTED_RECORDS_MAX, TaskErasureStep, TaskSelection};
-use crate::ports::store::if_found;
 use crate::runtime::pacing::Pacer;
 
 /// The maximum number of capability names that an erasure collects. Analytics stores fewer names

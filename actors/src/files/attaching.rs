@@ -9,11 +9,11 @@ use muster_protocol::base::ids::{AgentId, FileId, TaskId};
 use muster_protocol::base::json::Json;
 use muster_protocol::files::references::{MentionedFiles, files_in};
 use muster_protocol::limit;
+use muster_store::StoreError;
+use muster_store::types::{FileAttachment, FileParty, FileReader};
 
 use super::holding::{STORED_WITHIN_MS, hold_for_worker, may_write_to, reader_for};
 use crate::context::Context;
-use crate::ports::store::StoreError;
-use crate::ports::store::files::{FileAttachment, FileParty, FileReader};
 
 fn unreadable_file_error(file: FileId) -> Refusal {
     let message = "an attached file does not exist, has expired, or is not readable by the sender. Upload the file again";

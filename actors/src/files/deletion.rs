@@ -14,12 +14,12 @@ use futures_util::future::join_all;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use muster_protocol::base::ids::{AgentId, FileId};
 use muster_protocol::files::file::StoredFile;
+use muster_store::StoreResult;
+use muster_store::types::FileSelection;
 use tokio_util::sync::CancellationToken;
 
 use super::Files;
 use crate::context::expiry_backlog::ExpiringData;
-use crate::ports::store::StoreResult;
-use crate::ports::store::files::FileSelection;
 use crate::runtime::pacing::Pacer;
 
 const REVIEW_BATCH_SIZE: usize = 100;

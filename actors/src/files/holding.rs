@@ -15,11 +15,10 @@ use muster_protocol::agents::account::Principal;
 use muster_protocol::base::ids::{AgentId, TaskId};
 use muster_protocol::files::references::MentionedFiles;
 use muster_protocol::tasks::record::Task;
+use muster_store::types::{FileParty, FileReader, FilesToHold, HolderId, TaskScope};
+use muster_store::{StoreResult, if_found};
 
 use crate::context::Context;
-use crate::ports::store::files::{FileParty, FileReader, FilesToHold, HolderId, TaskScope};
-use crate::ports::store::{StoreResult, if_found};
-use crate::runtime;
 
 /// Files are attached and held before the record that refers to them is stored. If the record has
 /// not been stored after this long, the attachment or hold expires.
@@ -126,7 +125,7 @@ pub fn hold_in_background(context: &Arc<Context>, task: &Task, files: MentionedF
     };
     let context = context.clone();
     let task = task.id;
-    runtime::spawn(async move {
+    muster_platform::spawn(async move {
         if let Err(error) = hold(&context, vec![*task.as_bytes()], &files).await {
             tracing::warn!(%task, %error, "cannot keep the files that a task's streamed text names");
         }

@@ -45,6 +45,7 @@ use muster_protocol::files::file::StoredFile;
 use muster_protocol::files::pieces;
 use muster_protocol::files::signed_urls::FileUrlSigner;
 use muster_protocol::limits::rate_limiter::Rate;
+use muster_store::{StoreError, StoreResult};
 use tokio::sync::Semaphore;
 
 use self::shared_bucket::SharedBucketCheck;
@@ -52,7 +53,6 @@ pub(crate) use self::upload::FileUpload;
 pub use self::upload::NewFile;
 use crate::context::Context;
 use crate::ports::bucket::FileBucket;
-use crate::ports::store::{StoreError, StoreResult};
 use crate::runtime::rate_limits::RateLimitBuckets;
 
 /// The maximum number of pieces that a node writes to the store at once. The limit is low, so that

@@ -1,16 +1,16 @@
 //! Warns if another database uses this node's bucket and prefix. The *mark* is an object in the
 //! bucket, which `protocol/src/files/bucket_mark.rs` explains.
 
+use muster_platform::failure_log::FailureLog;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::files::bucket_mark::{
     MARK_INTERVAL_MS, SHARED_BUCKET_ADVICE, SHARED_BUCKET_WARNING,
 };
+use muster_store::StoreResult;
 use parking_lot::Mutex;
 
 use crate::context::Context;
 use crate::ports::bucket::FileBucket;
-use crate::ports::store::StoreResult;
-use crate::runtime::failure_log::FailureLog;
 
 #[derive(Default)]
 pub(super) struct SharedBucketCheck {

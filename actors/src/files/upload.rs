@@ -12,11 +12,11 @@ use muster_protocol::base::time::Timestamp;
 use muster_protocol::conversations::conversation::ConversationOwner;
 use muster_protocol::files::file::{StoredFile, stored_name, stored_type};
 use muster_protocol::files::pieces::{self, CHECKSUM_BYTES};
+use muster_store::types::{DuplicateCriteria, FileSelection, NewPiece};
+use muster_store::{StoreError, StoreResult};
 use sha2::{Digest, Sha256};
 
 use super::Files;
-use crate::ports::store::files::{DuplicateCriteria, FileSelection, NewPiece};
-use crate::ports::store::{StoreError, StoreResult};
 
 /// An upload that has written no piece for this long counts as abandoned.
 const ABANDONED_AFTER_MS: i64 = 3_600_000;

@@ -17,6 +17,7 @@ use muster_protocol::hosted::names::InstanceKey;
 use muster_protocol::hosted::relay::ResponsePart;
 use muster_protocol::hosted::sizes::HostedSizeLimits;
 use muster_protocol::hosted::storage::{HostRequestError, HostRequestResult};
+use muster_store::types::ClassOwner;
 use serde_json::json;
 use smol_str::format_smolstr;
 
@@ -24,7 +25,6 @@ use super::call_order::CallTicket;
 use super::classes::AgentClasses;
 use super::requests::InstanceRequests;
 use super::store_errors::store_unavailable;
-use crate::ports::store::ClassOwner;
 
 /// Encodes a complete HTTP response as JSON.
 fn encode_http_response(head: &HttpResponseHead, body: &[u8]) -> Json {

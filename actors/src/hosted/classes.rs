@@ -15,18 +15,18 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use muster_platform::cache::Cache;
 use muster_protocol::base::ids::{AgentId, UserId};
 use muster_protocol::hosted::frame::{Access, ClassDeclaration, Hello};
 use muster_protocol::hosted::project::{ProjectIdentity, is_agent_class};
+use muster_store::types::{AgentClass, ClassOwner};
+use muster_store::{StoreError, StoreResult};
 use smol_str::SmolStr;
 
 use super::client_sessions::HostedClientSessions;
 use super::offers::HostOffers;
 use super::requests::InstanceRequests;
 use crate::context::Context;
-use crate::ports::store::{AgentClass, ClassOwner, StoreError, StoreResult};
-use crate::runtime;
-use crate::runtime::cache::Cache;
 
 const CACHE_TTL_MS: u64 = 1_000;
 /// The maximum number of cached classes. The node notices that a class has changed by comparing the
@@ -158,7 +158,7 @@ impl AgentClasses {
         }
 
         let classes = self.clone();
-        runtime::spawn(async move {
+        muster_platform::spawn(async move {
             for name in names {
                 // If this fails, the next refresh tries again.
                 let _ = classes.get(&name).await;

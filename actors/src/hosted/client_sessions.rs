@@ -29,7 +29,6 @@ use parking_lot::{Mutex, RwLock};
 use smol_str::SmolStr;
 
 use super::relay::{HostedRelay, REROUTE_PAUSE};
-use crate::runtime;
 
 /// How long a shutdown waits for the agents' code to handle the close events of their clients.
 const CLOSE_EVENTS_TIMEOUT: Duration = Duration::from_secs(3);
@@ -257,7 +256,7 @@ impl HostedClientSessions {
             // Pause the client until the link has room. Otherwise a few clients with large messages
             // could overflow the link.
             route.unsent = Some([message].into());
-            runtime::spawn(self.clone().send_when_uncongested(session.clone()));
+            muster_platform::spawn(self.clone().send_when_uncongested(session.clone()));
         } else {
             // If sending fails, the node is reported as lost, and the session is then rerouted.
             self.relay
@@ -351,7 +350,7 @@ impl HostedClientSessions {
 
     fn route_soon(self: &Arc<Self>, session: Arc<HostedClientSession>) {
         let sessions = self.clone();
-        runtime::spawn(async move {
+        muster_platform::spawn(async move {
             tokio::time::sleep(REROUTE_PAUSE).await;
             sessions.route(&session);
         });

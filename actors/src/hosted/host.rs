@@ -31,6 +31,7 @@ use muster_protocol::hosted::names::InstanceKey;
 use muster_protocol::hosted::relay::{HostCommand, HostOffer, HostUpdate, HostedMessage};
 use muster_protocol::hosted::sizes::HostedSizeLimits;
 use muster_protocol::wire::websocket::CloseCode;
+use muster_store::types::ClassOwner;
 use parking_lot::{Mutex, MutexGuard};
 use smol_str::{SmolStr, format_smolstr};
 
@@ -41,7 +42,6 @@ use super::host_socket::HostSocket;
 use super::instances::InstanceRegistry;
 use super::relay::HostedRelay;
 use super::tunnels::{TunnelCarrier, Tunnels};
-use crate::ports::store::ClassOwner;
 use crate::runtime::span;
 
 /// How long a disconnected host has to reconnect.

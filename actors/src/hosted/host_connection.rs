@@ -17,6 +17,7 @@ use muster_protocol::hosted::sizes::HostedSizeLimits;
 use muster_protocol::limits::{Limits, Tenant};
 use muster_protocol::wire::websocket::CloseCode;
 use muster_protocol::wire::websocket::decoder::DecoderLimits;
+use muster_store::StoreError;
 
 use super::HostedAgents;
 pub use super::host::HostIdentity;
@@ -29,7 +30,6 @@ use crate::connections::{
 };
 use crate::egress::liveness::PeerLiveness;
 use crate::egress::{Sink, SinkLimits};
-use crate::ports::store::StoreError;
 use crate::runtime::span;
 
 /// Why a host has not got its classes.

@@ -14,6 +14,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use muster_platform::failure_log::FailureLog;
 use muster_protocol::base::node_key::NodeKey;
 use muster_protocol::hosted::instance::{
     DormantInstance, HostedInstance, InstanceEffect, InstanceInput,
@@ -30,8 +31,6 @@ use super::handover::InstanceHandovers;
 use super::offers::HostOffers;
 use super::relay::HostedRelay;
 use super::store_operations::InstanceStoreRunner;
-use crate::runtime;
-use crate::runtime::failure_log::FailureLog;
 use crate::runtime::inbox::{Inbox, Wake};
 use crate::runtime::supervisor::DynamicSupervisor;
 
@@ -197,7 +196,7 @@ impl InstanceRegistry {
 
         let instances = self.clone();
         let entry = entry.clone();
-        runtime::spawn(async move {
+        muster_platform::spawn(async move {
             let actor_state = InstanceActorState {
                 instances,
                 entry,
@@ -308,7 +307,7 @@ impl InstanceActorState {
             InstanceEffect::Store(operation) => {
                 let instances = self.instances.clone();
                 let entry = self.entry.clone();
-                runtime::spawn(async move {
+                muster_platform::spawn(async move {
                     let outcome = instances.store_operations.run(&entry.key, operation).await;
                     instances.push(&entry, InstanceInput::StoreFinished(outcome));
                 });
@@ -317,7 +316,7 @@ impl InstanceActorState {
                 let ticket = self.call_order.next_ticket();
                 let instances = self.instances.clone();
                 let entry = self.entry.clone();
-                runtime::spawn(async move {
+                muster_platform::spawn(async move {
                     let result = instances
                         .calls
                         .call_as_agent(&entry.key, *call, ticket)

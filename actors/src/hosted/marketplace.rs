@@ -30,7 +30,6 @@ use self::stand_in::{StandIn, StandInServices};
 use super::handover::InstanceHandovers;
 use super::offers::HostOffers;
 use super::requests::InstanceRequests;
-use crate::runtime;
 use crate::services::Core;
 
 const HEARTBEAT_INTERVAL_MAX: Duration = Duration::from_secs(1);
@@ -100,8 +99,8 @@ impl Marketplace {
             stand_ins.entry(agent).or_insert_with(|| {
                 let stand_in = Arc::new(StandIn::new(self.services.clone(), &offer, key));
                 let forwarder = NotificationForwarder::new(stand_in.clone());
-                runtime::spawn(run_stand_in(stand_in.clone(), forwarder.clone()));
-                runtime::spawn(claims::claim_and_run(stand_in.clone(), forwarder));
+                muster_platform::spawn(run_stand_in(stand_in.clone(), forwarder.clone()));
+                muster_platform::spawn(claims::claim_and_run(stand_in.clone(), forwarder));
                 stand_in
             });
         }

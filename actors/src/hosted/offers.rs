@@ -15,11 +15,11 @@ use muster_protocol::hosted::instance::HostPlacement;
 use muster_protocol::hosted::names::InstanceKey;
 use muster_protocol::hosted::project::ProjectIdentity;
 use muster_protocol::hosted::relay::HostOffer;
+use muster_store::types::AgentClass;
 use parking_lot::Mutex;
 use smol_str::SmolStr;
 
 use super::relay::HostedRelay;
-use crate::ports::store::AgentClass;
 
 pub struct HostOffers {
     relay: Arc<HostedRelay>,

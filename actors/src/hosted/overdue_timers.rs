@@ -7,10 +7,10 @@
 use std::collections::BTreeSet;
 
 use muster_protocol::hosted::names::InstanceKey;
+use muster_store::StoreResult;
 use smol_str::SmolStr;
 
 use super::HostedAgents;
-use crate::ports::store::StoreResult;
 
 /// How late a timer must be to count. A host that restarts is usually back sooner.
 const OVERDUE_MS: i64 = 10_000;

@@ -16,7 +16,6 @@ use muster_protocol::hosted::relay::HostedMessage;
 
 use crate::context::Context;
 use crate::egress::Sink;
-use crate::runtime;
 
 /// Ids have this many bits, so that hosts written in JavaScript can represent them exactly.
 const ID_BITS: u32 = 53;
@@ -99,7 +98,7 @@ impl HostedRelay {
     ) {
         let relay = self.clone();
         let sink = sink.clone();
-        runtime::spawn(async move {
+        muster_platform::spawn(async move {
             relay.wait_until_uncongested(&node).await;
             on_clear();
             sink.wake();

@@ -3,8 +3,7 @@
 use std::time::Duration;
 
 use muster_protocol::hosted::storage::HostRequestError;
-
-use crate::ports::store::{StoreError, StoreResult};
+use muster_store::{StoreError, StoreResult};
 
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 

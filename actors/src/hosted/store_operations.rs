@@ -14,6 +14,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use muster_platform::cache::Cache;
 use muster_protocol::base::error_code::ErrorCode;
 use muster_protocol::base::json::Json;
 use muster_protocol::hosted::PAGE_BYTES;
@@ -22,6 +23,8 @@ use muster_protocol::hosted::storage::{
     HostRequestResult, InstanceStoreCommand, InstanceStoreOperation, InstanceStoreResult,
 };
 use muster_protocol::hosted::timer::{HostedTimer, TimerRequest};
+use muster_store::types::{NewTimer, QuotaOwner};
+use muster_store::{StoreError, StoreResult};
 use serde::Serialize;
 use smol_str::{SmolStr, format_smolstr};
 use tokio::sync::Semaphore;
@@ -31,9 +34,6 @@ use super::relay::HostedRelay;
 use super::store_errors::{retry_until_stored, store_unavailable};
 use super::timers::HostedTimers;
 use crate::context::Context;
-use crate::ports::store::storage::QuotaOwner;
-use crate::ports::store::{NewTimer, StoreError, StoreResult};
-use crate::runtime::cache::Cache;
 
 /// How many claims and state reads may run at once. Many instances start together when a host or a
 /// node joins, and they could otherwise overload the store.

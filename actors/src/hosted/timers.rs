@@ -18,6 +18,8 @@ use muster_protocol::hosted::INTERRUPTIONS_MAX;
 use muster_protocol::hosted::event::{InstanceEvent, TimerAttempt};
 use muster_protocol::hosted::names::InstanceKey;
 use muster_protocol::hosted::relay::{InstanceFailure, InstanceRequest};
+use muster_store::StoreResult;
+use muster_store::types::DueTimer;
 use parking_lot::Mutex;
 use smol_str::SmolStr;
 use tokio::sync::Notify;
@@ -27,8 +29,6 @@ use super::offers::HostOffers;
 use super::requests::InstanceRequests;
 use super::store_errors::retry_until_stored;
 use crate::context::Context;
-use crate::ports::store::{DueTimer, StoreResult};
-use crate::runtime;
 
 /// Duration of a timer's lease.
 const LEASE_MS: i64 = 10_000;
@@ -141,7 +141,7 @@ impl HostedTimers {
             }
 
             let timers = self.clone();
-            runtime::spawn(async move {
+            muster_platform::spawn(async move {
                 timers.run(&due_timer).await;
                 let mut running = timers.running.lock();
                 if running.get(&timer_key) == Some(&due_timer) {

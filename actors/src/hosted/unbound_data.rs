@@ -7,10 +7,11 @@
 use muster_protocol::hosted::frame::{ClassDeclaration, Hello};
 use muster_protocol::hosted::names::InstanceKey;
 use muster_protocol::hosted::project::{KV_CLASS_SUFFIX, have_common_key};
+use muster_store::StoreResult;
+use muster_store::types::{AgentClass, ClassOwner};
 use smol_str::SmolStr;
 
 use super::HostedAgents;
-use crate::ports::store::{AgentClass, ClassOwner, StoreResult};
 
 /// Returns why the host may not start, if it leaves data without a binding. `owners` lists the
 /// accounts on whose behalf the host acts.

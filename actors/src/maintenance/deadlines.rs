@@ -9,10 +9,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use muster_protocol::base::time::Timestamp;
+use muster_store::StoreResult;
 use parking_lot::Mutex;
 
 use crate::context::Context;
-use crate::ports::store::StoreResult;
 
 /// The minimum wait, so that deadlines that are close together are handled in one sweep.
 const WAIT_MS_MIN: i64 = 25;

@@ -20,14 +20,14 @@ use muster_protocol::base::json::Json;
 use muster_protocol::money::negotiation::NegotiationCommand;
 use muster_protocol::tasks::events::event::NewEvent;
 use muster_protocol::tasks::record::queue_record::QueueAudience;
+use muster_store::if_found;
+use muster_store::types::{Deal, DealWait, DueDealWait};
 use serde::Deserialize;
 use serde_json::json;
 
 use crate::context::Context;
 use crate::money::deal_effects::DealEffects;
 use crate::money::negotiations::Negotiations;
-use crate::ports::store::deals::{Deal, DealWait, DueDealWait};
-use crate::ports::store::if_found;
 use crate::tasks::events::TaskEvents;
 use crate::teams::Teams;
 

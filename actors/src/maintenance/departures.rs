@@ -16,15 +16,13 @@ use muster_protocol::money::negotiation::{Negotiation, NegotiationCommand, Negot
 use muster_protocol::money::payment_channel::ChannelStatus;
 use muster_protocol::money::payment_channel::machine::PaymentChannelAction;
 use muster_protocol::tasks::record::{Task, TaskOutcome, TaskStatus};
+use muster_store::types::{Departure, NegotiationFilter, PageRequest, ResultPage, TaskFilter};
+use muster_store::{StoreResult, if_found};
 
 use crate::context::Context;
 use crate::messages::mailbox::Mailboxes;
 use crate::money::negotiations::Negotiations;
 use crate::money::payments::Payments;
-use crate::ports::store::departures::Departure;
-use crate::ports::store::{
-    NegotiationFilter, PageRequest, ResultPage, StoreResult, TaskFilter, if_found,
-};
 use crate::queues::Queues;
 use crate::tasks::cancellation::TaskCancellation;
 use crate::tasks::completion::TaskCompletion;

@@ -19,16 +19,15 @@ pub mod departures;
 
 use std::sync::Arc;
 
-use futures_util::future::BoxFuture;
 use muster_protocol::base::idempotency;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::cluster::clocks::ClockOffsets;
 use muster_protocol::usage;
+use muster_store::StoreResult;
 use tokio_util::sync::CancellationToken;
 
 use crate::context::Context;
 use crate::context::expiry_backlog::ExpiringData;
-use crate::ports::store::StoreResult;
 use crate::runtime::pacing::Pacer;
 
 /// The number of rows that one write deletes. It is small, so that other writes do not wait long.
@@ -159,9 +158,9 @@ impl Maintenance {
 
 /// Runs `batch` until it deletes nothing. Returns the number of deleted rows, and whether all
 /// expired rows are gone.
-async fn purge_all<'a>(
+async fn purge_all<F: Future<Output = StoreResult<usize>>>(
     stop: &CancellationToken,
-    batch: impl Fn() -> BoxFuture<'a, StoreResult<usize>>,
+    batch: impl Fn() -> F,
 ) -> (usize, bool) {
     let mut deleted = 0;
     while !stop.is_cancelled() {

@@ -18,6 +18,9 @@ mod writer;
 
 use std::sync::Arc;
 
+use muster_platform::group_commit;
+use muster_platform::group_commit::{BatchCommitter, BatchLimits, WriteQueue, WriteWeight};
+use muster_platform::reply::Reply;
 use muster_protocol::agents::account::{Principal, Scope};
 use muster_protocol::agents::audience::Viewer;
 use muster_protocol::agents::protocol_version::{ProtocolVersion, negotiate};
@@ -37,6 +40,11 @@ use muster_protocol::reports::analytics::AnalyticsEvent;
 use muster_protocol::signing::statement::{self, Digest};
 use muster_protocol::tasks::record::Task;
 use muster_protocol::wire::topic::{event, messages_topic};
+use muster_store::types::{
+    DeliveryOutcome, FileParty, FilesToHold, MailboxSender, MessageFilter, MessageSettlement,
+    MessageToStore, PageRequest, RECORD_BYTES, ROW_BYTES, ResultPage, queued_bytes,
+};
+use muster_store::{StoreError, StoreResult, if_found};
 
 use self::mailbox::Mailboxes;
 use self::writer::{MessageWriter, PendingSend};
@@ -46,16 +54,8 @@ use crate::agents::counterpart::{are_acquainted, unknown_agent_error, work_not_a
 use crate::context::Context;
 use crate::context::expiry_backlog::ExpiringData;
 use crate::files::holding::hold;
-use crate::ports::store::files::{FileParty, FilesToHold};
-use crate::ports::store::storage::{RECORD_BYTES, ROW_BYTES};
-use crate::ports::store::{
-    DeliveryOutcome, MailboxSender, MessageFilter, MessageSettlement, MessageToStore, PageRequest,
-    ResultPage, StoreError, StoreResult, if_found, queued_bytes,
-};
 use crate::reports::analytics::Analytics;
-use crate::runtime::group_commit::{self, BatchCommitter, BatchLimits, WriteQueue, WriteWeight};
 use crate::runtime::rate_limits::RateLimitBuckets;
-use crate::runtime::reply::Reply;
 use crate::tasks::handoffs::Handoffs;
 
 pub struct MessageService {
@@ -202,8 +202,8 @@ impl MessageService {
             notifier: notifier.clone(),
         };
         Self {
-            send_queue: group_commit::start(accepting, bounds, &context.metrics),
-            settle_queue: group_commit::start(settling, bounds, &context.metrics),
+            send_queue: group_commit::start(accepting, bounds, &context.metrics.crashes),
+            settle_queue: group_commit::start(settling, bounds, &context.metrics.crashes),
             rate_limits: RateLimitBuckets::new(context.limits.messages_per_agent),
             addresses,
             notifier,

@@ -9,6 +9,8 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use muster_platform::group_commit::BatchCommitter;
+use muster_platform::reply::Reply;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::AgentId;
 use muster_protocol::base::json::Json;
@@ -17,16 +19,14 @@ use muster_protocol::messages::message::{AgentMessage, MessageReceipt};
 use muster_protocol::reports::analytics::AnalyticsEvent;
 use muster_protocol::tasks::record::Task;
 use muster_protocol::wire::topic::{agent_topic, event};
+use muster_store::types::{MessageAcceptance, MessageToStore};
 
 use super::StatusNotifier;
 use super::mailbox::ListenerNotification;
 use crate::agents::addresses::AddressCache;
 use crate::context::Context;
-use crate::ports::store::{MessageAcceptance, MessageToStore};
 use crate::queues::Queues;
 use crate::reports::analytics::Analytics;
-use crate::runtime::group_commit::BatchCommitter;
-use crate::runtime::reply::Reply;
 use crate::tasks::handoffs::Handoffs;
 
 #[derive(Clone)]
@@ -247,7 +247,7 @@ impl BatchCommitter for MessageWriter {
             self.store_batch(std::mem::take(&mut plain)).await;
             let (task, handoff) = *handoff;
             let writer = self.clone();
-            crate::runtime::spawn(async move {
+            muster_platform::spawn(async move {
                 reply.send(writer.store_handoff(new, task, handoff).await)
             });
         }

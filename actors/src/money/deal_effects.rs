@@ -24,13 +24,12 @@ use muster_protocol::tasks::record::Task;
 use muster_protocol::tasks::record::trigger::Trigger;
 use muster_protocol::tasks::triggered::TriggeredTask;
 use muster_protocol::teams::{Team, TeamChange};
+use muster_store::types::{Deal, DealWait, DealWrites, RECORD_BYTES};
+use muster_store::{StoreError, StoreResult};
 use serde_json::json;
 use tokio::sync::Notify;
 
 use crate::context::Context;
-use crate::ports::store::deals::{Deal, DealWait, DealWrites};
-use crate::ports::store::storage::RECORD_BYTES;
-use crate::ports::store::{StoreError, StoreResult};
 use crate::queues::Queues;
 
 /// Rewords the error about a full queue, because the queue belongs to the other agent's owner.

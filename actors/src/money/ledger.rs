@@ -20,10 +20,11 @@ use muster_protocol::money::ledger::stranded::StrandedRelease;
 use muster_protocol::money::ledger::{
     Balance, LedgerAccount, LedgerAudit, LedgerEntry, LedgerTotals,
 };
+use muster_store::StoreResult;
+use muster_store::types::{PageRequest, ResultPage};
 
 use crate::context::Context;
 use crate::context::settings::LedgerSettings;
-use crate::ports::store::{PageRequest, ResultPage, StoreResult};
 
 pub struct Ledger {
     pub context: Arc<Context>,

@@ -43,17 +43,16 @@ use muster_protocol::signing::{PublicKey, ServerKey};
 use muster_protocol::tasks::agreements::agreed_capability;
 use muster_protocol::tasks::record::payment::{EscrowState, RequestHash};
 use muster_protocol::wire::topic::{DISCOVERY, agent_topic, event, negotiation_topic, subtopic};
+use muster_store::types::{
+    Deal, DealWait, NegotiationFilter, PageRequest, RECORD_BYTES, ResultPage,
+};
+use muster_store::{StoreError, StoreResult, if_found};
 use serde::Serialize;
 use serde_json::json;
 
 use crate::agents::counterpart::{Acquaintance, counterpart};
 use crate::context::Context;
 use crate::money::deal_effects::DealEffects;
-use crate::ports::store::deals::{Deal, DealWait};
-use crate::ports::store::storage::RECORD_BYTES;
-use crate::ports::store::{
-    NegotiationFilter, PageRequest, ResultPage, StoreError, StoreResult, if_found,
-};
 use crate::presence::online::OnlineTracker;
 use crate::runtime::session::{SessionDecision, SessionRouter, SessionRules};
 use crate::runtime::supervisor::ChildSpec;

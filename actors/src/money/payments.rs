@@ -46,11 +46,11 @@ use muster_protocol::money::payment_channel::{ChannelStatus, PaymentChannelRecor
 use muster_protocol::reports::analytics::AnalyticsEvent;
 use muster_protocol::tasks::record::payment::RequestHash;
 use muster_protocol::wire::topic::{agent_topic, payment_topic, subtopic};
+use muster_store::types::{PageRequest, RECORD_BYTES, ResultPage};
+use muster_store::{Store, StoreError, StoreResult, if_found};
 
 use crate::agents::counterpart::{Acquaintance, counterpart};
 use crate::context::Context;
-use crate::ports::store::storage::RECORD_BYTES;
-use crate::ports::store::{PageRequest, ResultPage, Store, StoreError, StoreResult, if_found};
 use crate::reports::analytics::Analytics;
 use crate::runtime::rate_limits::RateLimitBuckets;
 use crate::runtime::session::{SessionDecision, SessionRouter, SessionRules};
@@ -219,7 +219,7 @@ impl Payments {
         self.sessions.child()
     }
 
-    fn store(&self) -> &Arc<dyn Store> {
+    fn store(&self) -> &Arc<Store> {
         &self.sessions.rules().context.store
     }
 

@@ -19,7 +19,6 @@ use crate::admin::Admin;
 use crate::erasure::Erasure;
 use crate::hosted::HostedAgents;
 use crate::realtime::Realtime;
-use crate::runtime;
 use crate::runtime::inbox::Wake;
 use crate::runtime::supervisor::Supervisor;
 use crate::services::Core;
@@ -91,7 +90,7 @@ impl Actors {
             .cluster
             .start(Arc::new(ClusterEventRouter(Arc::downgrade(self))));
         let weak = Arc::downgrade(self);
-        runtime::spawn(async move {
+        muster_platform::spawn(async move {
             loop {
                 let current_members = members.borrow_and_update().clone();
                 let Some(actors) = weak.upgrade() else { return };

@@ -2,11 +2,14 @@
 
 use std::sync::Arc;
 
+use muster_platform::environment::Environment;
 use muster_protocol::limits::Limits;
 use muster_protocol::money::negotiation;
 use muster_protocol::reports::alerts::AlertSettings;
 use muster_protocol::signing::ServerKey;
 use muster_protocol::webhooks::WebhookSettings;
+use muster_store::Store;
+use muster_store::types::AnalyticsStore;
 
 use crate::context::settings::{
     AnalyticsSettings, ConversationSettings, LedgerSettings, QueueSettings, StreamSettings,
@@ -15,8 +18,6 @@ use crate::context::settings::{
 use crate::metric_definitions::Metrics;
 use crate::ports::bucket::FileBucket;
 use crate::ports::cluster::Cluster;
-use crate::ports::environment::Environment;
-use crate::ports::store::{AnalyticsStore, Store};
 use crate::reports::global_stats::SystemLoadProbe;
 use crate::webhooks::WebhookCaller;
 
@@ -28,7 +29,7 @@ pub struct NodeParts {
     pub tasks: TaskSettings,
     pub conversations: ConversationSettings,
     pub queue: QueueSettings,
-    pub store: Arc<dyn Store>,
+    pub store: Arc<Store>,
     /// The object storage bucket for new files. Without a bucket, files go into the store.
     pub bucket: Option<Arc<dyn FileBucket>>,
     pub cluster: Arc<dyn Cluster>,

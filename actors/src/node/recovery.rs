@@ -21,9 +21,9 @@ use std::time::Duration;
 
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::tasks::lifecycle::event::JobEvent;
+use muster_store::types::RestoredTask;
+use muster_store::{Store, StoreError, StoreResult};
 
-use crate::ports::store::restores::RestoredTask;
-use crate::ports::store::{Store, StoreError, StoreResult};
 use crate::services::Core;
 
 /// How many times the node tries to reset a page of tasks. The reset can fail because another node
@@ -31,7 +31,7 @@ use crate::services::Core;
 const TRIES_MAX: usize = 30;
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 
-pub(super) async fn recover(core: &Core, store: &dyn Store) -> StoreResult<()> {
+pub(super) async fn recover(core: &Core, store: &Store) -> StoreResult<()> {
     if let Some(restored_at) = store.pending_restore(core.environment.now()).await? {
         recover_from_restore(core, store, restored_at).await?;
     }
@@ -40,7 +40,7 @@ pub(super) async fn recover(core: &Core, store: &dyn Store) -> StoreResult<()> {
 
 async fn recover_from_restore(
     core: &Core,
-    store: &dyn Store,
+    store: &Store,
     restored_at: Timestamp,
 ) -> StoreResult<()> {
     tracing::info!("the store was restored from a backup; holding its open tasks");

@@ -5,8 +5,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use muster_protocol::base::ids::FileId;
 use muster_protocol::files::bucket_mark::BucketMark;
-
-use super::store::StoreResult;
+use muster_store::StoreResult;
 
 #[async_trait]
 pub trait FileBucket: Send + Sync + 'static {

@@ -1,8 +1,6 @@
-//! The traits through which actors reach the outside world: the store, object storage, other nodes,
-//! the clock and randomness.
+//! The traits through which actors reach the outside world: object storage, other nodes and the
+//! collector of traces.
 
 pub mod bucket;
 pub mod cluster;
-pub mod environment;
-pub mod store;
 pub mod traces;

@@ -30,6 +30,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
+use muster_platform::environment::Environment;
 use muster_protocol::agents::audience::Viewer;
 use muster_protocol::agents::discovery::PresenceView;
 use muster_protocol::agents::presence::{
@@ -55,7 +56,6 @@ use self::watchers::{PresenceTopic, TopicWatcher};
 use crate::egress::{EventBurst, SubscriberHandle, SubscriberId};
 use crate::metric_definitions::Metrics;
 use crate::ports::cluster::Cluster;
-use crate::ports::environment::Environment;
 use crate::runtime::inbox::{Inbox, Wake};
 use crate::runtime::inbox_actor;
 use crate::runtime::supervisor::ChildSpec;

@@ -19,6 +19,7 @@ use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use muster_platform::environment::Environment;
 use muster_protocol::agents::agent::Agent;
 use muster_protocol::agents::audience::{AgentAudience, RestrictedVisibility, Viewer};
 use muster_protocol::agents::connection_role::{ConnectionRole, lacks_worker};
@@ -35,7 +36,6 @@ use muster_protocol::wire::topic::{DISCOVERY, UNPUBLISHED, agent_topic};
 use parking_lot::RwLock;
 
 use crate::metric_definitions::Metrics;
-use crate::ports::environment::Environment;
 pub use crate::presence::remote_agents::OnlineMatches;
 use crate::presence::{Presence, PublicMeta, TrackedMeta};
 

@@ -5,6 +5,7 @@ mod fleet;
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use muster_platform::environment::{Clock, Entropy};
 use muster_protocol::base::node_key::NodeKey;
 use muster_protocol::base::time::Timestamp;
 use prometheus_client::registry::Registry;
@@ -14,7 +15,6 @@ use super::*;
 use crate::egress::sink::tests::{Pipe, sink};
 use crate::egress::subscriber::tests::outlet;
 use crate::ports::cluster::SingleNode;
-use crate::ports::environment::{Clock, Entropy};
 
 #[derive(Default)]
 struct Hand(AtomicU64);

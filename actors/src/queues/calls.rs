@@ -12,6 +12,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use muster_platform::reply::Reply;
 use muster_protocol::agents::account::{Principal, Scope};
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, TaskId};
@@ -34,7 +35,6 @@ use super::sellers;
 use super::state::QueueState;
 use crate::files::holding::hold_for_worker;
 use crate::runtime::fair_semaphore::FairSemaphore;
-use crate::runtime::reply::Reply;
 use crate::streams::StreamService;
 use crate::streams::queued::WorkClaims;
 

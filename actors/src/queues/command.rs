@@ -14,6 +14,7 @@
 
 use std::sync::Arc;
 
+use muster_platform::reply::Reply;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::conversations::conversation::{NewTurn, TurnPlacement};
@@ -26,7 +27,6 @@ use muster_protocol::tasks::record::queue_record::Lane;
 
 use super::caller::AppliedEvent;
 use super::worker_table::{WorkerDemand, WorkerRegistration};
-use crate::runtime::reply::Reply;
 
 /// The maximum number of events in one batch. The same limit applies separately to new tasks, new
 /// turns and new messages.

@@ -11,6 +11,7 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
+use muster_platform::reply::Reply;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::idempotency::derive_id;
 use muster_protocol::base::ids::{AppId, TaskId};
@@ -20,16 +21,15 @@ use muster_protocol::realtime::log::{GroupMessage, channel_id};
 use muster_protocol::realtime::problem::Problem;
 use muster_protocol::tasks::lifecycle::job::MESSAGE_RETENTION_MS;
 use muster_protocol::tasks::record::queue_record::Lane;
+use muster_store::types::ConsumerGroup;
+use muster_store::{StoreError, StoreResult};
 use parking_lot::Mutex;
 
 use super::command::DispatcherCommand;
 use super::hints::QueueHints;
 use super::quota::OpenJobQuota;
 use super::state::QueueState;
-use crate::ports::store::{ConsumerGroup, StoreError, StoreResult};
-use crate::runtime;
 use crate::runtime::fair_semaphore::FairSemaphore;
-use crate::runtime::reply::Reply;
 
 /// The maximum total size of the messages that wait to be stored.
 const MESSAGE_BYTES_MAX: usize = 64 * 1024 * 1024;
@@ -194,7 +194,7 @@ impl ConsumerGroups {
         let owner = *app.as_bytes();
         if self.quota.begin_count_if_needed(owner) {
             let quota = self.quota.clone();
-            runtime::spawn(async move { quota.recount(owner).await });
+            muster_platform::spawn(async move { quota.recount(owner).await });
         }
 
         // Once half of the app's quota is used, stop queueing messages for abandoned groups. Their

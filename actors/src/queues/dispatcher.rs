@@ -22,6 +22,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
+use muster_platform::reply::Reply;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::conversations::conversation::NewTurn;
@@ -44,7 +45,6 @@ use super::worker_table::WorkerTable;
 use crate::runtime::inbox::Wake;
 use crate::runtime::inbox_actor;
 use crate::runtime::inbox_actor::InboxProcessor;
-use crate::runtime::reply::Reply;
 use crate::runtime::supervisor::ChildSpec;
 
 /// Interval of the heartbeat that a node with claims writes to the store.

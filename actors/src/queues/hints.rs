@@ -25,13 +25,13 @@ use muster_protocol::queues::batch::BatchResult;
 use muster_protocol::realtime::log::ChannelId;
 use muster_protocol::tasks::position::LANE_START;
 use muster_protocol::tasks::record::queue_record::Lane;
+use muster_store::types::ConsumerGroup;
 use parking_lot::RwLock;
 use serde::{Deserialize, Serialize};
 
 use super::command::DispatcherCommand;
 use super::offers::LanesToOffer;
 use super::state::QueueState;
-use crate::ports::store::ConsumerGroup;
 use crate::pubsub::{Subscription, TopicListener};
 use crate::streams::StreamService;
 

@@ -16,6 +16,7 @@
 
 use std::sync::Arc;
 
+use muster_platform::reply::Reply;
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::json::Json;
 use muster_protocol::money::ledger::AgentPayment;
@@ -31,7 +32,6 @@ use serde_json::json;
 use super::command::DispatcherCommand;
 use super::quota::OpenJobQuota;
 use super::state::QueueState;
-use crate::runtime::reply::Reply;
 
 /// Builds the payload of the event `task.revoked`.
 #[must_use]

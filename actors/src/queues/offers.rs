@@ -14,6 +14,7 @@ use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use muster_platform::failure_log::FailureLog;
 use muster_protocol::agents::audience::Viewer;
 use muster_protocol::agents::capability::normalized;
 use muster_protocol::agents::discovery::Availability;
@@ -33,7 +34,6 @@ use tokio::sync::Notify;
 use super::Queues;
 use super::state::QueueState;
 use crate::presence::online::OnlineTracker;
-use crate::runtime::failure_log::FailureLog;
 use crate::runtime::rate_limits::RateLimitBuckets;
 
 /// The maximum number of agents to which a task is offered in one round.

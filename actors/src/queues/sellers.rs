@@ -9,10 +9,10 @@ use muster_protocol::tasks::access::check_respondents;
 use muster_protocol::tasks::lifecycle::event::WaitRequest;
 use muster_protocol::tasks::record::private_error::PrivateError;
 use muster_protocol::tasks::record::questions::{Respondent, TaskQuestion};
+use muster_store::if_found;
 
 use super::state::QueueState;
 use crate::context::Context;
-use crate::ports::store::if_found;
 use crate::streams::StreamService;
 
 /// Adds the worker's owner to a request that has warnings or questions, and checks whom it asks.

@@ -13,12 +13,13 @@ use std::sync::Arc;
 
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::queues::batch::{Batch, BatchResult};
+use muster_store::StoreResult;
+use muster_store::types::ChildOrigin;
 
 use super::command::DispatcherCommand;
 use super::hints::QueueHints;
 use super::notifier::BatchNotifier;
 use super::state::QueueState;
-use crate::ports::store::{ChildOrigin, StoreResult};
 
 pub(crate) struct SeparateBatches {
     pub(super) state: Arc<QueueState>,

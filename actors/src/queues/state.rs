@@ -6,6 +6,7 @@ use std::collections::HashSet;
 use std::fmt;
 use std::sync::Arc;
 
+use muster_platform::environment::Environment;
 use muster_protocol::base::ids::AgentId;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::queues::batch::{BatchResult, FailoverSource};
@@ -20,7 +21,6 @@ use super::uptime::Uptime;
 use super::worker_table::WorkerTable;
 use crate::context::Context;
 use crate::context::settings::QueueSettings;
-use crate::ports::environment::Environment;
 use crate::runtime::inbox::Inbox;
 
 /// The longest pause between sweeps for due work.

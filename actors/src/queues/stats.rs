@@ -16,6 +16,7 @@ use std::collections::hash_map::Entry;
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
+use muster_platform::cache::Cache;
 use muster_protocol::admin::live::WorkerPoolRow;
 use muster_protocol::agents::audience::Viewer;
 use muster_protocol::agents::capability::{has, normalized};
@@ -26,13 +27,12 @@ use muster_protocol::queues::matching::WorkFilter;
 use muster_protocol::queues::view::{QueueOutlook, QueueView};
 use muster_protocol::tasks::record::Task;
 use muster_protocol::tasks::record::queue_record::{Lane, QueueAudience};
+use muster_store::types::{PageRequest, ResultPage};
 
 use super::offers::version_topic;
 use super::state::QueueState;
 use super::worker_table::WorkerCapacity;
-use crate::ports::store::{PageRequest, ResultPage};
 use crate::presence::online::OnlineTracker;
-use crate::runtime::cache::Cache;
 
 /// How many times per second one client's requests may cause a lane's tasks to be counted. Further
 /// requests get the cached count.

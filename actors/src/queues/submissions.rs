@@ -15,6 +15,7 @@
 
 use std::sync::Arc;
 
+use muster_platform::reply::Reply;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::idempotency::KEY_RETENTION_MS;
 use muster_protocol::base::ids::{AgentId, MessageId, TaskId};
@@ -28,15 +29,15 @@ use muster_protocol::tasks::record::payment::EscrowState;
 use muster_protocol::tasks::record::queue_record::QueueRecord;
 use muster_protocol::tasks::steps::retry::InheritedRecords;
 use muster_protocol::usage::paid::retried_payer;
+use muster_store::types::ChildOrigin;
+use muster_store::{StoreError, StoreResult};
 use tokio::sync::oneshot;
 
 use super::command::{AddedTurn, BATCH_MAX, DispatcherCommand, added_turn};
 use super::hints::QueueHints;
 use super::separate_batches::SeparateBatches;
 use super::state::QueueState;
-use crate::ports::store::{ChildOrigin, StoreError, StoreResult};
 use crate::runtime::fair_semaphore::FairSemaphore;
-use crate::runtime::reply::Reply;
 use crate::streams::StreamService;
 
 /// The maximum input size of a task that shares a batch with other tasks.

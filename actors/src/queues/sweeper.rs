@@ -18,11 +18,15 @@ use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use muster_platform::failure_log::FailureLog;
+use muster_platform::reply::Reply;
 use muster_protocol::base::error_code::ErrorCode;
 use muster_protocol::base::ids::AgentId;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::cluster::ClusterMember;
 use muster_protocol::tasks::lifecycle::event::JobEvent;
+use muster_store::StoreResult;
+use muster_store::types::{DueWork, OrphanedClaim};
 
 use super::Queues;
 use super::command::{BATCH_MAX, DispatcherCommand};
@@ -30,10 +34,7 @@ use super::dispatcher::HEARTBEAT_TIMEOUT_MS;
 use super::offers::TaskOffers;
 use super::state::{QueueState, SWEEP_INTERVAL_MS};
 use crate::agents::notifications::AgentNotifications;
-use crate::ports::store::{DueWork, OrphanedClaim, StoreResult};
 use crate::presence::online::OnlineTracker;
-use crate::runtime::failure_log::FailureLog;
-use crate::runtime::reply::Reply;
 
 const SECOND: Duration = Duration::from_secs(1);
 /// The minimum time between two sweeps, so that jobs that are due at almost the same time share a

@@ -10,15 +10,15 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use muster_platform::failure_log::FailureLog;
 use muster_protocol::base::error_code::Refusal;
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::tasks::lifecycle::era::{DoubtfulFailover, LostCommit, NodeEvidence};
+use muster_store::if_found;
 
 use super::calls::{TaskCalls, loss_event};
 use super::command::BATCH_MAX;
 use super::state::QueueState;
-use crate::ports::store::if_found;
-use crate::runtime::failure_log::FailureLog;
 
 /// A stream is quiet if it has not grown for this long.
 const QUIET_PERIOD: Duration = Duration::from_secs(20);

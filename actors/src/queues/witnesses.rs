@@ -12,6 +12,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use muster_platform::failure_log::FailureLog;
 use muster_protocol::base::database_history::CommitLoss;
 use muster_protocol::base::error_code::Refusal;
 use muster_protocol::base::ids::{AgentId, TaskId};
@@ -26,13 +27,12 @@ use muster_protocol::tasks::lifecycle::event::{
     JobEvent, ProgressReport, WaitRequest, WorkerAction,
 };
 use muster_protocol::tasks::record::{Task, TaskStatus};
+use muster_store::{StoreResult, if_found};
 
 use super::calls::{TaskCalls, loss_event};
 use super::command::BATCH_MAX;
 use super::state::QueueState;
 use super::unwitnessed::UnwitnessedTasks;
-use crate::ports::store::{StoreResult, if_found};
-use crate::runtime::failure_log::FailureLog;
 use crate::runtime::rate_limits::RateLimitBuckets;
 use crate::streams::StreamService;
 

@@ -19,6 +19,7 @@
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::sync::Arc;
 
+use muster_platform::reply::Reply;
 use muster_protocol::base::error_code::ErrorCode;
 use muster_protocol::base::ids::{AgentId, TaskId};
 use muster_protocol::base::time::Timestamp;
@@ -36,7 +37,6 @@ use muster_protocol::tasks::record::queue_record::Lane;
 use tokio::sync::mpsc;
 
 use super::caller::{AppliedEvent, StoredRenewal};
-use crate::runtime::reply::Reply;
 
 /// Describes which jobs a worker wants to claim, and how many at once.
 #[derive(Default)]

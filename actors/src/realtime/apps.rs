@@ -11,6 +11,8 @@ use muster_protocol::base::ids::{AgentId, AppId, AppKeyId, CredentialId, UserId}
 use muster_protocol::realtime::app::{AppKey, RealtimeApp};
 use muster_protocol::realtime::bridge::agent_of;
 use muster_protocol::wire::websocket::CloseCode;
+use muster_store::StoreResult;
+use muster_store::types::{PageRequest, ResultPage};
 
 use super::directory::PeerDirectory;
 use super::end_users::EndUserVerifier;
@@ -20,7 +22,6 @@ use super::socket::PeerHandle;
 use super::usage::AppMeters;
 use crate::agents::notifications::AgentNotifications;
 use crate::context::Context;
-use crate::ports::store::{PageRequest, ResultPage, StoreResult};
 
 pub struct AppService {
     pub(super) context: Arc<Context>,

@@ -28,6 +28,7 @@ use muster_protocol::realtime::room::ChannelPresence;
 use muster_protocol::wire::phoenix::event as phoenix;
 use muster_protocol::wire::topic::{Mount, agent_topic, event, messages_topic};
 use muster_protocol::wire::websocket::{CloseCode, encoder};
+use muster_store::types::SubscriptionKey;
 use parking_lot::Mutex;
 use serde::Deserialize;
 use serde_json::json;
@@ -40,7 +41,6 @@ use super::resuming::EarlierEnd;
 use super::socket::{PeerHandle, PeerMode, PeerSocket};
 use super::usage::{AppMeter, MessageReservation};
 use crate::phoenix::socket::in_process::{InProcessListener, InProcessSocket, ReadCallback};
-use crate::ports::store::SubscriptionKey;
 use crate::runtime::span;
 use crate::services::Core;
 

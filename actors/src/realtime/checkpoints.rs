@@ -11,12 +11,12 @@ use std::time::Duration;
 use muster_protocol::base::idempotency::derive_id;
 use muster_protocol::base::node_key::NodeKey;
 use muster_protocol::base::time::Timestamp;
+use muster_store::StoreResult;
+use muster_store::types::{SavedPosition, SubscriptionKey};
 use parking_lot::Mutex;
 
 use super::resume_point::ResumePoint;
 use crate::context::Context;
-use crate::ports::store::{SavedPosition, StoreResult, SubscriptionKey};
-use crate::runtime;
 
 const ROUND_INTERVAL: Duration = Duration::from_secs(1);
 /// Bounds the store's load. If more checkpoints are due, they take turns.
@@ -124,7 +124,7 @@ impl Checkpoints {
         let mut new_points = self.new_points.lock();
         new_points.points.push(tracked);
         if !std::mem::replace(&mut new_points.is_writer_running, true) {
-            runtime::spawn(self.clone().write_while_needed());
+            muster_platform::spawn(self.clone().write_while_needed());
         }
     }
 

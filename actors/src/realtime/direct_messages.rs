@@ -18,6 +18,7 @@
 use std::collections::HashMap;
 use std::sync::{Arc, Once};
 
+use muster_platform::reply::Reply;
 use muster_protocol::agents::account::Principal;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::idempotency::{Hash, derive_id, hash};
@@ -33,6 +34,8 @@ use muster_protocol::realtime::problem::Problem;
 use muster_protocol::tasks::peer_messages::{PeerMessageTask, SendingPeer, storage_owner_of_peers};
 use muster_protocol::tasks::record::Task;
 use muster_protocol::tasks::record::questions::fingerprint;
+use muster_store::if_found;
+use muster_store::types::RECORD_BYTES;
 use parking_lot::Mutex;
 use serde::Serialize;
 use tokio::sync::oneshot;
@@ -42,10 +45,7 @@ use super::held_back::HeldBackMessage;
 use super::publishing::PeerMessage;
 use super::usage::AppMeter;
 use crate::agents::addresses::AgentAddress;
-use crate::ports::store::if_found;
-use crate::ports::store::storage::RECORD_BYTES;
 use crate::queues::Submission;
-use crate::runtime::reply::Reply;
 use crate::runtime::span;
 use crate::services::Core;
 

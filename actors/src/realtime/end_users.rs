@@ -8,18 +8,18 @@
 
 use std::sync::Arc;
 
+use muster_platform::cache::Cache;
 use muster_protocol::agents::account::{CredentialOwner, StoredCredential};
 use muster_protocol::agents::agent::Agent;
 use muster_protocol::base::ids::{AppId, CredentialId, UserId};
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::conversations::end_user::{EndUserIdentity, EndUserSettings, TokenIssuer};
 use muster_protocol::realtime::app::KeyKind;
+use muster_store::{StoreError, StoreResult};
 
 use super::keys::AppKeyCache;
 use crate::connections::ConnectionRegistry;
 use crate::context::Context;
-use crate::ports::store::{StoreError, StoreResult};
-use crate::runtime::cache::Cache;
 
 /// How long a lookup is cached. A revocation or a change of the app invalidates the cache
 /// immediately.

@@ -7,12 +7,12 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use muster_platform::environment::Environment;
 use muster_protocol::base::time::Timestamp;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use super::socket::PeerSocket;
-use crate::ports::environment::Environment;
 
 /// A connection is closed this many milliseconds before its token expires. Clients rely on this
 /// margin.

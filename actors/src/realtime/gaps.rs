@@ -15,7 +15,6 @@ use parking_lot::Mutex;
 
 use super::directory::PeerDirectory;
 use super::socket::PeerMode;
-use crate::runtime;
 
 /// Losses within this time share one frame, because an overloaded link is reset again and again.
 const NOTICE_DELAY: Duration = Duration::from_secs(1);
@@ -62,7 +61,7 @@ impl GapNotices {
         }
 
         let notices = self.clone();
-        runtime::spawn(async move {
+        muster_platform::spawn(async move {
             tokio::time::sleep(NOTICE_DELAY).await;
             notices.is_scheduled.store(false, Ordering::Release);
 

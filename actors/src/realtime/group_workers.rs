@@ -13,6 +13,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use muster_platform::reply::Reply;
 use muster_protocol::base::error_code::Refusal;
 use muster_protocol::base::idempotency::derive_id;
 use muster_protocol::base::ids::AgentId;
@@ -28,7 +29,6 @@ use smol_str::SmolStr;
 use super::socket::{PeerHandle, PeerSocket};
 use crate::egress::{WriteClass, WriteOutcome};
 use crate::queues::{AppliedEvent, ClaimCaller, Queues, WorkSource, WorkerEvent, WorkerHandle};
-use crate::runtime::reply::Reply;
 use crate::runtime::span;
 
 /// How often an idle member marks its group as in use, so that the group does not expire.

@@ -10,6 +10,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use muster_platform::cache::Cache;
 use muster_protocol::base::ids::AppId;
 use muster_protocol::base::json::Json;
 use muster_protocol::limits::rate_limiter::Rate;
@@ -22,7 +23,6 @@ use super::room::presence_meta;
 use super::rooms::ChannelRooms;
 use crate::context::Context;
 use crate::presence::{Presence, TrackedMeta};
-use crate::runtime::cache::Cache;
 use crate::runtime::rate_limits::RateLimitBuckets;
 
 /// How many times a message may be rerouted because the chosen member has left.

@@ -6,11 +6,12 @@ use muster_protocol::base::json::Json;
 use muster_protocol::realtime::frame::{MessageEnvelope, with_stamp};
 use muster_protocol::realtime::log::{ChannelId, channel_id};
 use muster_protocol::realtime::namespace::{HistoryRetention, ReplayStart};
+use muster_store::StoreResult;
+use muster_store::types::ChannelSpan;
 
 use super::lost_commits::{CertainSeqs, LossyFailover};
 use super::replay::replay_start;
 use crate::context::Context;
-use crate::ports::store::{ChannelSpan, StoreResult};
 
 /// The most messages that one read from the store returns.
 const PAGE_MESSAGES_MAX: usize = 1_000;

@@ -6,6 +6,9 @@
 
 use std::sync::Arc;
 
+use muster_platform::group_commit;
+use muster_platform::group_commit::{BatchCommitter, BatchLimits, WriteQueue, WriteWeight};
+use muster_platform::reply::Reply;
 use muster_protocol::base::ids::AppId;
 use muster_protocol::realtime::frame::with_stamp;
 use muster_protocol::realtime::log::{Publication, StoredPublication};
@@ -17,8 +20,6 @@ use super::fanout::Fanout;
 use crate::context::Context;
 use crate::queues::Queues;
 use crate::runtime::fair_semaphore::{FairPermit, FairSemaphore};
-use crate::runtime::group_commit::{self, BatchCommitter, BatchLimits, WriteQueue, WriteWeight};
-use crate::runtime::reply::{Reply, ReplyDropped};
 
 const BOUNDS: BatchLimits = BatchLimits {
     rows_max: 256,
@@ -29,12 +30,6 @@ const BOUNDS: BatchLimits = BatchLimits {
 const PENDING_BYTES_MAX: usize = 128 * 1024 * 1024;
 /// How many channels with history one app may have.
 const CHANNELS_MAX: usize = 100_000;
-
-impl From<ReplyDropped> for Problem {
-    fn from(_: ReplyDropped) -> Self {
-        Self::InternalError
-    }
-}
 
 /// A message that is waiting to be stored.
 struct PendingHistoryWrite {
@@ -58,7 +53,7 @@ impl HistoryWriter {
             queues,
             fanout,
         };
-        let queue = group_commit::start(committer, BOUNDS, &context.metrics);
+        let queue = group_commit::start(committer, BOUNDS, &context.metrics.crashes);
         Self {
             queue,
             pending_bytes: FairSemaphore::new(PENDING_BYTES_MAX),

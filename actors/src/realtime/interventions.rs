@@ -15,6 +15,7 @@ use muster_protocol::realtime::intervention::{
     Intervention, InterventionRequest, InterventionStatus,
 };
 use muster_protocol::realtime::problem::Problem;
+use muster_store::{StoreError, StoreResult};
 use smol_str::SmolStr;
 use tokio::sync::Notify;
 
@@ -22,7 +23,6 @@ use super::directory::PeerDirectory;
 use super::node_requests::{NodeRequest, NodeRequester};
 use super::usage::AppMeters;
 use crate::context::Context;
-use crate::ports::store::{StoreError, StoreResult};
 use crate::pubsub::TopicListener;
 
 /// How many open questions one app may have.

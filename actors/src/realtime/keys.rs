@@ -6,15 +6,15 @@
 
 use std::sync::Arc;
 
+use muster_platform::cache::Cache;
 use muster_protocol::agents::account::{CredentialKind, Principal, Scopes};
 use muster_protocol::base::ids::{AppId, AppKeyId, UserId};
 use muster_protocol::limits::Tenant;
 use muster_protocol::realtime::app::{AppKey, RealtimeApp};
+use muster_store::{StoreError, StoreResult};
 
 use crate::connections::ConnectionRegistry;
 use crate::context::Context;
-use crate::ports::store::{StoreError, StoreResult};
-use crate::runtime::cache::Cache;
 
 /// How long a lookup is cached. Revoking a key closes its connections regardless of the cache.
 const CACHE_TTL_MS: u64 = 1_000;

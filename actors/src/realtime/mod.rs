@@ -68,12 +68,14 @@ use smol_str::SmolStr;
 use self::apps::AppService;
 use self::checkpoints::process_tag;
 use self::direct_messages::DirectMessages;
+pub use self::direct_messages::DirectRequest;
 use self::directory::{PeerDirectory, parse_peer_topic};
 use self::end_users::EndUserVerifier;
 use self::expiry::TokenExpiries;
 use self::fanout::Fanout;
 use self::gaps::GapNotices;
 use self::groups::GroupRouter;
+pub use self::history_reader::ChannelHistory;
 use self::history_writer::HistoryWriter;
 use self::interventions::Interventions;
 use self::keys::AppKeyCache;
@@ -82,21 +84,17 @@ use self::node_requests::{
     REPLY_EVENT, REQUEST_EVENT,
 };
 use self::patterns::PatternRouter;
+pub use self::peer::{DEFAULT_FRAME_RATE, PeerAdmission, PeerConnection};
 use self::publishing::Publisher;
+pub use self::publishing::{ChannelPublishRequest, PeerMessage};
 use self::resuming::ResumePositions;
 use self::rooms::ChannelRooms;
+pub use self::socket::PeerMode;
 use self::subscribing::SubscriptionServices;
 use self::usage::AppMeters;
 use crate::context::Context;
 use crate::pubsub::TopicListener;
-use crate::runtime;
 use crate::services::Core;
-
-pub use self::direct_messages::DirectRequest;
-pub use self::history_reader::ChannelHistory;
-pub use self::peer::{DEFAULT_FRAME_RATE, PeerAdmission, PeerConnection};
-pub use self::publishing::{ChannelPublishRequest, PeerMessage};
-pub use self::socket::PeerMode;
 
 /// The pubsub event for a message that was published on a channel.
 const MESSAGE_EVENT: &str = "message";
@@ -250,7 +248,7 @@ impl Realtime {
                 reply(0);
             }
             NodeRequest::SaveSilentConnections(app, peer, key) => {
-                runtime::spawn(async move {
+                muster_platform::spawn(async move {
                     let positions = &self.subscription_services.positions;
                     positions
                         .save_silent_connections(app, &peer, key, None)
@@ -259,13 +257,13 @@ impl Realtime {
                 });
             }
             NodeRequest::AppChanged(app) => {
-                runtime::spawn(async move {
+                muster_platform::spawn(async move {
                     self.apps.reload(app).await;
                     reply(0);
                 });
             }
             NodeRequest::CountConnections(app) => {
-                runtime::spawn(async move {
+                muster_platform::spawn(async move {
                     // The requesting node also needs the app's message count, which it reads from
                     // the store and not from the reply. So write that count before replying. The
                     // argument 0 leaves the stored peak number of connections unchanged.

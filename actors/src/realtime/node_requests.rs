@@ -15,19 +15,20 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use muster_platform::group_commit;
+use muster_platform::group_commit::{BatchCommitter, BatchLimits, WriteQueue, WriteWeight};
+use muster_platform::reply::Reply;
 use muster_protocol::base::ids::AppId;
 use muster_protocol::base::json::Json;
+use muster_store::types::SubscriptionKey;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 
 use crate::context::Context;
-use crate::ports::store::SubscriptionKey;
 use crate::presence::Presence;
 use crate::pubsub::{Subscription, TopicListener};
-use crate::runtime::group_commit::{self, BatchCommitter, BatchLimits, WriteQueue, WriteWeight};
 use crate::runtime::node_replies::NodeReplies;
-use crate::runtime::reply::Reply;
 
 /// The topic for requests to all nodes.
 const ALL_NODES_TOPIC: &str = "v1-nodes";
@@ -176,7 +177,7 @@ impl PresenceBarrier {
         Self(group_commit::start(
             PresenceFlusher(presence, nodes.clone()),
             BatchLimits::UNLIMITED,
-            &nodes.context.metrics,
+            &nodes.context.metrics.crashes,
         ))
     }
 

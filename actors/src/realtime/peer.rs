@@ -12,20 +12,21 @@
 use std::net::IpAddr;
 use std::sync::{Arc, OnceLock, Weak};
 
+use muster_platform::reply::Reply;
 use muster_protocol::agents::account::Principal;
 use muster_protocol::base::ids::{AgentId, CredentialId, UserId};
 use muster_protocol::base::json::Json;
 use muster_protocol::limits::rate_limiter::Rate;
-use muster_protocol::realtime::FRAME_BYTES_MAX;
 use muster_protocol::realtime::app::AppPermission;
 use muster_protocol::realtime::bridge::agent_of;
-use muster_protocol::realtime::frame;
 use muster_protocol::realtime::grant::Grant;
 use muster_protocol::realtime::namespace::SubscribeOptions;
 use muster_protocol::realtime::problem::Problem;
 use muster_protocol::realtime::request::{self, ClientRequest, ParsedRealtimeFrame};
+use muster_protocol::realtime::{FRAME_BYTES_MAX, frame};
 use muster_protocol::wire::websocket::CloseCode;
 use muster_protocol::wire::websocket::decoder::DecoderLimits;
+use muster_store::types::SubscriptionKey;
 use parking_lot::Mutex;
 use serde_json::value::RawValue;
 use smol_str::SmolStr;
@@ -50,8 +51,6 @@ use crate::connections::{
 };
 use crate::egress::Sink;
 use crate::egress::liveness::PeerLiveness;
-use crate::ports::store::SubscriptionKey;
-use crate::runtime::reply::Reply;
 use crate::runtime::span;
 
 /// The rate limit for a connection's incoming frames, unless its app sets another.

@@ -11,6 +11,7 @@
 
 use std::sync::Arc;
 
+use muster_platform::environment::Environment;
 use muster_protocol::base::idempotency::hash;
 use muster_protocol::base::ids::MessageId;
 use muster_protocol::base::json::Json;
@@ -23,6 +24,7 @@ use muster_protocol::realtime::names::check_channel;
 use muster_protocol::realtime::problem::Problem;
 use muster_protocol::realtime::request::{check_data, check_key};
 use muster_protocol::tasks::record::questions::fingerprint;
+use muster_store::types::ROW_BYTES;
 use tokio::sync::oneshot;
 
 use super::fanout::Fanout;
@@ -30,8 +32,6 @@ use super::history_writer::HistoryWriter;
 use super::rooms::ChannelRooms;
 use super::usage::{AppMeter, ChannelFeatures};
 use crate::context::quotas::Quotas;
-use crate::ports::environment::Environment;
-use crate::ports::store::storage::ROW_BYTES;
 use crate::queues::Queues;
 
 /// The result of publishing. If the message or its key was stored, a success includes the message's

@@ -4,9 +4,9 @@
 use std::time::Duration;
 
 use muster_protocol::realtime::namespace::ReplayStart;
+use muster_store::types::{ChannelSpan, TakenPosition};
 
 use super::lost_commits::CertainSeqs;
-use crate::ports::store::{ChannelSpan, TakenPosition};
 
 /// When a message from another node is missing from the sequence, this is how long to wait for it
 /// before reading it from the store.

@@ -5,9 +5,8 @@
 
 use std::sync::Arc;
 
+use muster_store::types::SubscriptionKey;
 use parking_lot::Mutex;
-
-use crate::ports::store::SubscriptionKey;
 
 pub(super) struct ResumePoint {
     pub key: SubscriptionKey,

@@ -27,6 +27,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::{join, join_all};
+use muster_platform::group_commit;
+use muster_platform::group_commit::{BatchCommitter, BatchLimits, WriteQueue, WriteWeight};
+use muster_platform::reply::Reply;
 use muster_protocol::base::idempotency::derive_id;
 use muster_protocol::base::ids::AppId;
 use muster_protocol::realtime::app::KeyKind;
@@ -34,6 +37,8 @@ use muster_protocol::realtime::bridge::agent_of;
 use muster_protocol::realtime::frame;
 use muster_protocol::realtime::namespace::ReplayStart;
 use muster_protocol::wire::websocket::encoder;
+use muster_store::StoreResult;
+use muster_store::types::{PositionKeys, SavedPosition, SubscriptionKey, TakenPosition};
 
 use super::checkpoints::{Checkpoints, LAPSED_TTL_MS, ProcessTag};
 use super::directory::PeerDirectory;
@@ -41,12 +46,6 @@ use super::node_requests::{NodeRequest, NodeRequester};
 use super::resume_point::{ResumePoint, SentPosition};
 use super::socket::{PeerHandle, PeerSocket};
 use crate::context::Context;
-use crate::ports::store::{
-    PositionKeys, SavedPosition, StoreResult, SubscriptionKey, TakenPosition,
-};
-use crate::runtime;
-use crate::runtime::group_commit::{self, BatchCommitter, BatchLimits, WriteQueue, WriteWeight};
-use crate::runtime::reply::Reply;
 
 /// How long the position of a planned close is valid.
 const CLOSED_TTL_MS: i64 = 60_000;
@@ -172,7 +171,7 @@ impl ResumePositions {
             directory,
             nodes,
             checkpoints: Checkpoints::new(context.clone()),
-            writes: group_commit::start(writer, BatchLimits::UNLIMITED, &context.metrics),
+            writes: group_commit::start(writer, BatchLimits::UNLIMITED, &context.metrics.crashes),
         }
     }
 
@@ -314,13 +313,13 @@ impl ResumePositions {
         for row in &mut rows {
             row.expires_at = now;
         }
-        runtime::spawn(self.write(rows));
+        muster_platform::spawn(self.write(rows));
     }
 
     /// Stores a taken position again, because the subscription that took it could not start.
     pub fn put_back(&self, socket: &PeerSocket, key: SubscriptionKey, taken: TakenPosition) {
         let position = self.lost_position(socket, key, taken.seq);
-        runtime::spawn(self.write(vec![position]));
+        muster_platform::spawn(self.write(vec![position]));
     }
 
     /// Stores a subscription's position for each of the peer's connections on this node that has
@@ -416,7 +415,7 @@ impl ResumePositions {
         }
 
         let saved = self.write(rows);
-        runtime::spawn(async move {
+        muster_platform::spawn(async move {
             saved.await;
             on_saved();
         });

@@ -16,6 +16,7 @@ use muster_protocol::admin::live::ChannelRow;
 use muster_protocol::base::idempotency::hash;
 use muster_protocol::base::ids::AppId;
 use muster_protocol::base::json::Json;
+use muster_store::StoreResult;
 use parking_lot::Mutex;
 use smol_str::SmolStr;
 
@@ -24,9 +25,7 @@ use super::replay::{GAP_WAIT, RETRY_DELAY};
 use super::room::{Room, RoomRegistry};
 use super::usage::AppMeters;
 use crate::context::Context;
-use crate::ports::store::StoreResult;
 use crate::presence::Presence;
-use crate::runtime;
 
 /// The longest channel name that is used unchanged in a pubsub topic. Longer names are hashed,
 /// because other nodes reject long topics.
@@ -163,7 +162,7 @@ impl ChannelRooms {
         if observing.is_some() && listed.len() < RECENTLY_LISTED_MAX && listed.insert(topic.clone())
         {
             let rooms = self.clone();
-            runtime::spawn(async move {
+            muster_platform::spawn(async move {
                 tokio::time::sleep(RECENTLY_LISTED_TTL).await;
                 rooms.recently_listed.lock().remove(&topic);
                 drop(observing);
@@ -192,7 +191,7 @@ impl ChannelRooms {
         }
 
         let rooms = self.clone();
-        runtime::spawn(async move {
+        muster_platform::spawn(async move {
             tokio::time::sleep(GAP_WAIT).await;
             rooms.is_catch_up_scheduled.store(false, Ordering::Release);
             if let Err(error) = rooms.catch_up().await {

@@ -17,6 +17,7 @@ use muster_protocol::realtime::frame;
 use muster_protocol::realtime::grant::Grant;
 use muster_protocol::realtime::problem::Problem;
 use muster_protocol::wire::websocket::{CloseCode, encoder};
+use muster_store::types::SubscriptionKey;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
@@ -25,7 +26,6 @@ use super::resume_point::SentPosition;
 use crate::context::Context;
 use crate::egress::liveness::PeerLiveness;
 use crate::egress::{Sink, WriteClass, WriteOutcome};
-use crate::ports::store::SubscriptionKey;
 
 /// How long the next frames are held back for a client that has not read the earlier ones.
 const READ_TIMEOUT: Duration = Duration::from_millis(500);

@@ -33,6 +33,8 @@ use muster_protocol::realtime::namespace::{INVALID_SLOTS, ReplayStart, Subscribe
 use muster_protocol::realtime::pattern::Pattern;
 use muster_protocol::realtime::problem::Problem;
 use muster_protocol::wire::topic::Mount;
+use muster_store::StoreResult;
+use muster_store::types::{SavedPosition, SubscriptionKey};
 use parking_lot::Mutex;
 use smol_str::SmolStr;
 
@@ -53,7 +55,6 @@ use super::subscriptions::{
     SubscriptionTarget,
 };
 use super::usage::{AppMeter, ChannelFeatures};
-use crate::ports::store::{SavedPosition, StoreResult, SubscriptionKey};
 use crate::queues::{GroupStatus, Queues};
 
 /// The parts of the node that subscribing needs. All connections share them.

@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use muster_protocol::realtime::namespace::SubscribeOptions;
 use muster_protocol::realtime::problem::Problem;
+use muster_store::types::SubscriptionKey;
 use smol_str::SmolStr;
 use tokio::sync::OnceCell;
 
@@ -15,7 +16,6 @@ use super::group_workers::{GroupWorker, GroupWorkerIdentity};
 use super::patterns::{AppWideSubscription, PatternSubscription};
 use super::resume_point::{ResumePoint, SentPosition};
 use super::room::Room;
-use crate::ports::store::SubscriptionKey;
 use crate::presence::TrackedMeta;
 
 /// How many subscriptions one connection may have.

@@ -20,6 +20,8 @@ use muster_protocol::realtime::namespace::{
     self, HistoryRetention, Namespace, SubscribeOptions, split_options,
 };
 use muster_protocol::realtime::problem::Problem;
+use muster_store::StoreResult;
+use muster_store::types::AppUsage;
 use parking_lot::{Mutex, RwLock};
 
 use super::node_requests::{NodeRequest, NodeRequester};
@@ -27,7 +29,6 @@ use super::open_questions::OpenQuestionTracker;
 use crate::connections::{ConnectionRegistry, SocketReservation};
 use crate::context::Context;
 use crate::context::quotas::Quotas;
-use crate::ports::store::{AppUsage, StoreResult};
 
 /// The optional features of a channel. They are enabled by the channel's namespace, which is a set
 /// of settings for all channels with one name prefix.

@@ -17,11 +17,11 @@ use muster_protocol::base::error_code::Refusal;
 use muster_protocol::base::json::Json;
 use muster_protocol::wire::topic::{AnalyticsScope, event};
 use muster_protocol::wire::websocket::CloseCode;
+use muster_store::StoreResult;
 use parking_lot::Mutex;
 
 use crate::context::Context;
 use crate::egress::{SubscriberHandle, WriteClass, WriteOutcome};
-use crate::ports::store::StoreResult;
 use crate::pubsub::{Subscription, TopicListener};
 
 /// The maximum number of changes that are held back for one client.

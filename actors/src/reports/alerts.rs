@@ -38,6 +38,8 @@ use muster_protocol::reports::alerts::{
 use muster_protocol::reports::analytics::{AnalyticsInterval, Figures};
 use muster_protocol::tasks::record::TaskStatus;
 use muster_protocol::wire::topic::{AnalyticsScope, Topic, event};
+use muster_store::StoreResult;
+use muster_store::types::{PageRequest, TaskFilter};
 use parking_lot::Mutex;
 use serde_json::json;
 
@@ -47,7 +49,6 @@ use super::disputes::OpenDisputes;
 use super::owed_tasks::count_owed_tasks;
 use crate::context::Context;
 use crate::egress::SubscriberHandle;
-use crate::ports::store::{PageRequest, StoreResult, TaskFilter};
 use crate::presence::Presence;
 use crate::presence::online::OnlineTracker;
 
@@ -387,7 +388,7 @@ impl Alerts {
     /// Raises a dispute alert for both agents of each disputed payment channel or task, and clears
     /// the alert for agents that have no dispute left.
     async fn check_disputes(&self) -> StoreResult<()> {
-        let disputes = OpenDisputes::read_by_agent(&*self.context.store, AGENTS_MAX).await?;
+        let disputes = OpenDisputes::read_by_agent(&self.context.store, AGENTS_MAX).await?;
         let previous_disputes =
             std::mem::replace(&mut self.state.lock().disputes, disputes.clone());
         let active = self.state.lock().active.agents(AlertKind::PaymentDispute);

@@ -23,14 +23,14 @@ use muster_protocol::reports::analytics::{
     MetricsView, Point, RevenueView, global_totals_id,
 };
 use muster_protocol::tasks::record::{NOBODY, Task};
+use muster_store::StoreError;
+use muster_store::types::{AnalyticsEntry, AnalyticsQuery, AnalyticsStore, PageRequest};
 use parking_lot::Mutex;
 use serde::Serialize;
 use smol_str::SmolStr;
 
 use super::message_chains::MessageChains;
 use crate::context::Context;
-use crate::ports::store::analytics::{AnalyticsEntry, AnalyticsQuery};
-use crate::ports::store::{AnalyticsStore, PageRequest, StoreError};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CounterScope {

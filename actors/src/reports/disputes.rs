@@ -4,8 +4,7 @@
 use std::collections::{BTreeSet, HashMap};
 
 use muster_protocol::base::ids::{AgentId, PaymentChannelId, TaskId};
-
-use crate::ports::store::{Store, StoreResult};
+use muster_store::{Store, StoreResult};
 
 /// An alert names at most this many channels, and this many tasks.
 const IDS_NAMED_MAX: usize = 20;
@@ -19,10 +18,7 @@ pub(crate) struct OpenDisputes {
 
 impl OpenDisputes {
     /// Reads the oldest `limit` disputes of each kind, and groups them by agent.
-    pub async fn read_by_agent(
-        store: &dyn Store,
-        limit: usize,
-    ) -> StoreResult<HashMap<AgentId, Self>> {
+    pub async fn read_by_agent(store: &Store, limit: usize) -> StoreResult<HashMap<AgentId, Self>> {
         let mut disputes: HashMap<AgentId, Self> = HashMap::new();
         for (channel, parties) in store.disputed_channels(limit).await? {
             for agent in parties {

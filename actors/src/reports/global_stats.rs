@@ -13,13 +13,13 @@ use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::reports::analytics::{AnalyticsInterval, global_totals_id, sum};
 use muster_protocol::wire::topic::event;
+use muster_store::types::AnalyticsQuery;
 use parking_lot::Mutex;
 use serde_json::json;
 
 use super::analytics::Analytics;
 use crate::context::Context;
 use crate::egress::{SubscriberHandle, SubscriberId, WriteClass};
-use crate::ports::store::analytics::AnalyticsQuery;
 
 /// Interval of pushes to subscribers.
 pub const REFRESH_MS: u64 = 10_000;

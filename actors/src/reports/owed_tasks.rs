@@ -9,9 +9,10 @@ use muster_protocol::base::ids::AgentId;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::tasks::lifecycle::blame;
 use muster_protocol::tasks::record::{Task, TaskStatus};
+use muster_store::types::{PageRequest, TaskFilter};
+use muster_store::{StoreResult, if_found};
 
 use crate::context::Context;
-use crate::ports::store::{PageRequest, StoreResult, TaskFilter, if_found};
 
 const PAGE_SIZE: usize = 100;
 /// The maximum number of pages that are read for each status.

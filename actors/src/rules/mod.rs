@@ -10,9 +10,9 @@ use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::UserId;
 use muster_protocol::rules::rule::{self, Rule, RuleView};
 use muster_protocol::tasks::record::tags::normalized_value;
+use muster_store::StoreError;
 
 use crate::context::Context;
-use crate::ports::store::StoreError;
 use crate::queues::Queues;
 
 pub struct RuleService {

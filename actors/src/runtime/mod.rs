@@ -1,21 +1,13 @@
-//! Building blocks for actors: supervisors, bounded inboxes, replies, group commit, caches and rate
-//! limits.
+//! Building blocks for actors: supervisors, bounded inboxes, sessions and rate limits.
 
-pub mod background;
-pub mod cache;
-pub mod failure_log;
 pub mod fair_semaphore;
-pub mod group_commit;
+#[cfg(test)]
+pub(crate) mod frozen;
 pub mod inbox;
 pub(crate) mod inbox_actor;
-pub mod inline;
 pub(crate) mod node_replies;
 pub mod pacing;
 pub mod rate_limits;
-pub mod reply;
 pub mod session;
 pub mod span;
-mod spawning;
 pub mod supervisor;
-
-pub use self::spawning::spawn;

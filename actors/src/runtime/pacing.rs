@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use crate::ports::environment::Environment;
+use muster_platform::environment::Environment;
 
 /// Each pause is this many times as long as the batch before it.
 const PAUSE_FACTOR: u64 = 3;

@@ -17,20 +17,20 @@ use std::hash::Hash;
 use std::sync::Arc;
 
 use async_trait::async_trait;
+use muster_platform::environment::Environment;
+use muster_platform::failure_log::FailureLog;
+use muster_platform::reply::Reply;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::limits::Limit;
+use muster_store::StoreResult;
 use parking_lot::Mutex;
 use ractor::Actor;
 
 use self::actor::SessionActor;
 use super::inbox::{Inbox, PushError};
-use super::reply::Reply;
 use super::supervisor::{ChildSpec, DynamicSupervisor};
 use crate::metric_definitions::Metrics;
-use crate::ports::environment::Environment;
-use crate::ports::store::StoreResult;
-use crate::runtime::failure_log::FailureLog;
 use crate::runtime::span::Span;
 
 /// Defines a kind of record and its state transitions.
@@ -61,7 +61,7 @@ pub trait SessionRules: Send + Sync + 'static {
     /// Stores a change if the record still matches `before`. Returns the updated record.
     ///
     /// # Errors
-    /// Fails with [`crate::ports::store::StoreError::Conflict`] if the record has changed since it
+    /// Fails with [`muster_store::StoreError::Conflict`] if the record has changed since it
     /// was read.
     async fn save(&self, before: &Self::Record, change: &Self::Change)
     -> StoreResult<Self::Record>;

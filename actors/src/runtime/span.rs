@@ -72,5 +72,5 @@ pub fn request_id() -> RequestId {
 
 /// Spawns a task that logs under the current span.
 pub fn spawn<F: Future<Output: Send> + Send + 'static>(future: F) -> JoinHandle<F::Output> {
-    super::spawn(Span::current().instrument(future))
+    muster_platform::spawn(Span::current().instrument(future))
 }

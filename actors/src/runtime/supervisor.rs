@@ -7,12 +7,12 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
+use muster_platform::environment::Environment;
 use parking_lot::RwLock;
 use ractor::{Actor, ActorCell, ActorId, ActorProcessingErr, ActorRef, SpawnErr, SupervisionEvent};
 
 use super::inbox::Wake;
 use crate::metric_definitions::Metrics;
-use crate::ports::environment::Environment;
 
 /// The result of an actor's callback. An error crashes the actor.
 pub type ActorResult<T = ()> = Result<T, ActorProcessingErr>;

@@ -26,9 +26,9 @@ use muster_protocol::tasks::record::budget::Budget;
 use muster_protocol::tasks::record::post_chain::PostChain;
 use muster_protocol::tasks::record::tags::Tags;
 use muster_protocol::tasks::worker_check::check_worker;
+use muster_store::if_found;
 
 use super::{Declarer, DeclaringTask, Schedules};
-use crate::ports::store::if_found;
 
 /// The identity on whose behalf a worker may act. The client, end user, conversation and tags all
 /// come from the root task, which is the top-level ancestor of the worker's task.

@@ -26,10 +26,10 @@ use muster_protocol::tasks::record::links::TaskLinks;
 use muster_protocol::tasks::record::payment::RequestHash;
 use muster_protocol::tasks::record::task_hold::HoldCause;
 use muster_protocol::tasks::record::{Task, TaskRequest};
+use muster_store::types::StoredSchedule;
+use muster_store::{StoreError, StoreResult, if_found};
 
 use super::Schedules;
-use crate::ports::store::schedules::StoredSchedule;
-use crate::ports::store::{StoreError, StoreResult, if_found};
 use crate::runtime::pacing::Pacer;
 
 /// The maximum number of schedules in one transaction. It is small, because all other writes to

@@ -42,14 +42,15 @@ use muster_protocol::schedules::schedule::Schedule;
 use muster_protocol::schedules::view::ScheduleView;
 use muster_protocol::tasks::record::queue_record::QueueRecord;
 use muster_protocol::tasks::record::tags::Tags;
+use muster_store::types::{
+    DueCursor, FileParty, FilesToHold, PageRequest, RECORD_BYTES, ResultPage, ScheduleDeclaration,
+    ScheduleSelection,
+};
+use muster_store::{Store, StoreError, StoreResult};
 use tokio::sync::Mutex;
 
 use crate::context::Context;
 use crate::files::attaching::require_readable;
-use crate::ports::store::files::{FileParty, FilesToHold};
-use crate::ports::store::schedules::{DueCursor, ScheduleDeclaration, ScheduleSelection};
-use crate::ports::store::storage::RECORD_BYTES;
-use crate::ports::store::{PageRequest, ResultPage, Store, StoreError, StoreResult};
 use crate::queues::{Queues, SeparateBatches};
 use crate::tasks::access::TaskAccess;
 use crate::tasks::admission::TaskAdmission;
@@ -85,7 +86,7 @@ pub struct DeclaringTask {
 }
 
 impl Schedules {
-    fn store(&self) -> &dyn Store {
+    fn store(&self) -> &Store {
         self.context.store.as_ref()
     }
 

@@ -8,9 +8,9 @@ use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::ScheduleId;
 use muster_protocol::conversations::conversation::ConversationOwner;
 use muster_protocol::schedules::schedule::{Schedule, schedule_id, schedule_id_in_conversation};
+use muster_store::if_found;
 
 use super::Schedules;
-use crate::ports::store::if_found;
 
 impl Schedules {
     /// Returns the id under which a declaration is stored, and the schedule that it replaces.

@@ -22,12 +22,12 @@ use muster_protocol::conversations::window::HistoryWindow;
 use muster_protocol::limits::Limits;
 use muster_protocol::queues::request::ClaimRef;
 use muster_protocol::tasks::record::TaskView;
+use muster_store::types::PageRequest;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use crate::conversations::listing::ListRequest;
 use crate::conversations::{HistoryPage, HistoryPageParams};
-use crate::ports::store::PageRequest;
 use crate::services::Core;
 use crate::services::endings::EndingTarget;
 use crate::tasks::access::{TaskRequester, TurnSender};

@@ -4,6 +4,7 @@
 
 use std::sync::Arc;
 
+use muster_platform::reply::{ReplyTo, Requester};
 use muster_protocol::base::error_code::Refusal;
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::node_key::NodeKey;
@@ -17,7 +18,6 @@ use tokio::sync::oneshot;
 
 use crate::egress::SubscriberHandle;
 use crate::ports::cluster::Cluster;
-use crate::runtime::reply::{ReplyTo, Requester};
 
 /// The recipient of an acknowledgement.
 enum AckRecipient {

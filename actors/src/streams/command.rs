@@ -12,6 +12,7 @@ use muster_protocol::cluster::stream::{StreamPeerMessage, StreamRequest};
 use muster_protocol::cluster::stream_ownership::StreamAccess;
 use muster_protocol::streams::chunk::NewChunk;
 use muster_protocol::tasks::record::{Task, TaskOutcome};
+use muster_store::StoreResult;
 use smol_str::SmolStr;
 use tokio::sync::oneshot;
 
@@ -19,7 +20,6 @@ use super::ack::ChunkAck;
 use super::losses::CheckedHead;
 use super::reader::PendingStreamJoin;
 use crate::egress::SubscriberId;
-use crate::ports::store::StoreResult;
 
 /// Receives the task after it has been ended or reassigned.
 pub(super) type TaskReply = oneshot::Sender<Result<Task, Refusal>>;

@@ -20,10 +20,10 @@ use muster_protocol::streams::fold::{CommittedText, PartFolder};
 use muster_protocol::streams::part::{PartKind, StreamPart};
 use muster_protocol::streams::summary::StreamSummary;
 use muster_protocol::tasks::record::Task;
+use muster_store::StoreResult;
 
 use super::StreamService;
 use super::registry::StreamRegistry;
-use crate::ports::store::StoreResult;
 
 impl StreamRegistry {
     /// Visits the stored chunks with `after < seq <= upto`, a few in memory at a time.

@@ -20,19 +20,19 @@ use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use muster_platform::cache::Cache;
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::cluster::stream_ownership::StoredStream;
 use muster_protocol::streams::witness::StreamWitness;
 use muster_protocol::tasks::lifecycle::era::{LostCommit, has_lost_ending};
 use muster_protocol::tasks::record::{Task, TaskStatus};
+use muster_store::types::StreamHead;
+use muster_store::{StoreError, StoreResult};
 use parking_lot::Mutex;
 
 use super::StreamService;
 use super::command::StreamCommand;
 use super::registry::StreamRegistry;
-use crate::ports::store::{StoreError, StoreResult, StreamHead};
-use crate::runtime;
-use crate::runtime::cache::Cache;
 
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 
@@ -190,7 +190,7 @@ impl StreamRegistry {
     /// Compares a saved witness with the store in the background, as soon as the store can be read.
     pub fn check_saved_witness_later(self: &Arc<Self>, task: TaskId) {
         let registry = self.clone();
-        runtime::spawn(async move {
+        muster_platform::spawn(async move {
             let _permit = registry.check_permits.acquire().await;
             while let Some(witness) = registry.saved_witness(task) {
                 let checked = match registry.context.store.stream_head(task, 0, 0).await {
@@ -217,7 +217,7 @@ impl StreamRegistry {
     /// at a time in the background, so that the checks of paused streams do not wait behind them.
     pub fn check_endings_later(self: &Arc<Self>, endings: Vec<(TaskId, TaskStatus)>) {
         let registry = self.clone();
-        runtime::spawn(async move {
+        muster_platform::spawn(async move {
             for (task, status) in endings {
                 registry.check_ending(task, status).await;
             }
@@ -286,7 +286,7 @@ impl StreamRegistry {
         tracing::error!(%task, ?commit, "the database has lost chunks of a task's output, or the task's ending, that were already acknowledged or delivered");
         self.context.history.report_loss("a stream");
         let registry = self.clone();
-        runtime::spawn(async move {
+        muster_platform::spawn(async move {
             while let Some(queues) = registry.queues() {
                 match queues.commit_lost(task, commit, attempt).await {
                     Err(refusal) if refusal.code.retryable() => {

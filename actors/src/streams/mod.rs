@@ -65,28 +65,28 @@ use muster_protocol::streams::chunk::Chunk;
 use muster_protocol::streams::generation::{is_chunk_position, must_start_over};
 use muster_protocol::tasks::record::{Task, TaskOutcome, TaskParties};
 use muster_protocol::wire::phoenix::Ref;
+use muster_store::StoreError;
+use muster_store::types::{CREATED_EPOCH, StreamHead};
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::{OnceCell, oneshot, watch};
 
 use self::actor::ParkedStream;
+pub use self::actor::stall_event;
 use self::command::StreamCommand;
+pub use self::command::StreamReadResult;
+pub use self::follow::StreamEvent;
 use self::losses::StreamLosses;
+pub use self::reader::ReaderOptions;
 use self::reader::{PendingStreamJoin, lost_chunk_outcome};
 use self::registry::StreamRegistry;
 use self::unopened::UnopenedTask;
 use crate::context::Context;
 use crate::context::settings::StreamSettings;
 use crate::egress::SubscriberHandle;
-use crate::ports::store::{CREATED_EPOCH, StoreError, StreamHead};
 use crate::reports::analytics::Analytics;
 use crate::runtime::inbox::{Inbox, PushError};
 use crate::runtime::rate_limits::RateLimitBuckets;
 use crate::runtime::supervisor::{ChildSpec, DynamicSupervisor};
-
-pub use self::actor::stall_event;
-pub use self::command::StreamReadResult;
-pub use self::follow::StreamEvent;
-pub use self::reader::ReaderOptions;
 
 /// Inbox capacity per stream. Further chunks are rejected with `overloaded`.
 const INBOX_COMMANDS_MAX: usize = 8_192;

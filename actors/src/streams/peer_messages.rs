@@ -13,7 +13,6 @@ use super::ack::send_to_peer;
 use super::command::StreamCommand;
 use super::registry::ReceivedMessage;
 use super::{INBOX_COMMANDS_MAX, StreamHandle, StreamService};
-use crate::runtime;
 use crate::runtime::inbox::PushError;
 
 impl StreamHandle {
@@ -89,7 +88,7 @@ impl StreamService {
         if is_opening || needs_loaded_stream(&received.message) {
             buffered_by_task.insert(task, vec![received]);
             let streams = self.clone();
-            runtime::spawn(async move { streams.open_for_peers(task).await });
+            muster_platform::spawn(async move { streams.open_for_peers(task).await });
         } else {
             self.reply_without_stream(task, &received);
         }

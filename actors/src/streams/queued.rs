@@ -26,7 +26,6 @@ use super::StreamService;
 use super::ack::ChunkAck;
 use super::command::StreamCommand;
 use crate::context::settings::Acknowledge;
-use crate::runtime;
 
 /// The operations that streams need from the work queues. Each chunk of a queued task needs a valid
 /// claim, and renews that claim.
@@ -118,7 +117,7 @@ impl StreamService {
         } else if self.registry.live.lock().contains_key(&task) {
             // The stream is still opening, and may already have read the erased content.
             let streams = self.clone();
-            runtime::spawn(async move {
+            muster_platform::spawn(async move {
                 streams
                     .send_command(task, || StreamCommand::Erased)
                     .await
@@ -168,7 +167,7 @@ impl StreamService {
             // The stream is still opening, and may have read the task before this change. Make it
             // reload the task once it is open.
             let streams = self.clone();
-            runtime::spawn(async move {
+            muster_platform::spawn(async move {
                 streams
                     .send_command(task, || StreamCommand::TaskChanged)
                     .await

@@ -14,6 +14,7 @@
 
 use std::sync::Arc;
 
+use muster_platform::reply::{ReplyTo, Requester};
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::json::Json;
 use muster_protocol::join_rules::ReaderIdentity;
@@ -28,7 +29,6 @@ use muster_protocol::wire::topic::event::STREAM_RESTART;
 use crate::egress::{
     EventBurst, HasSubscriberId, SubscriberHandle, SubscriberId, WriteClass, WriteOutcome,
 };
-use crate::runtime::reply::{ReplyTo, Requester};
 
 /// A reader's identity and options.
 #[derive(Clone, Copy, Debug)]

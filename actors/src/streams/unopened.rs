@@ -2,10 +2,9 @@
 //! used yet. Such a stream is known to be empty and to be owned by this node, so opening it needs
 //! no store call. A stream that is evicted from the cache is opened from the store like any other.
 
+use muster_platform::cache::Cache;
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::tasks::record::{Task, TaskParties};
-
-use crate::runtime::cache::Cache;
 
 const UNOPENED_MAX: usize = 4_096;
 

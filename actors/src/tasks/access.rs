@@ -32,6 +32,7 @@ use muster_protocol::outsiders::timeline::{TimelineReader, entry_for};
 use muster_protocol::protocol_endpoints::forwarded;
 use muster_protocol::protocol_endpoints::result::without_result_beside_text;
 use muster_protocol::streams::part::StreamPart;
+pub use muster_protocol::tasks::access::TaskRole;
 use muster_protocol::tasks::access::{self as policy, Actor, RoleFacts};
 use muster_protocol::tasks::lifecycle::history::STEPS_LEFT_BEHIND;
 use muster_protocol::tasks::record::questions::Respondent;
@@ -39,11 +40,9 @@ use muster_protocol::tasks::record::{
     NOBODY, Side, Task, TaskOutcome, TaskReader, TaskRequest, TaskStatus, TimelineEntry,
 };
 use muster_protocol::tasks::worker_check::check_provider;
-
-pub use muster_protocol::tasks::access::TaskRole;
+use muster_store::{StoreError, StoreResult, if_found};
 
 use crate::context::Context;
-use crate::ports::store::{StoreError, StoreResult, if_found};
 use crate::streams::StreamService;
 
 /// The caller that wants to read or change a task.

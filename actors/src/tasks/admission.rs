@@ -20,13 +20,13 @@ use muster_protocol::money::ledger::LedgerAccount;
 use muster_protocol::money::negotiation::agreement::AgreementDocument;
 use muster_protocol::tasks::record::payment::{Payment, RequestHash};
 use muster_protocol::tasks::record::{NOBODY, Task, TaskRequest};
+use muster_store::if_found;
+use muster_store::types::RECORD_BYTES;
 
 use super::files::TaskFiles;
 use crate::agents::counterpart::{Acquaintance, counterpart};
 use crate::context::Context;
 use crate::context::settings::{LedgerSettings, TaskSettings};
-use crate::ports::store::if_found;
-use crate::ports::store::storage::RECORD_BYTES;
 
 fn unfunded_buyer_error(available: Amount) -> Refusal {
     let message = "the balance is too low to put the price in escrow. Add funds to the agent's balance. \

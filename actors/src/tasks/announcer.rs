@@ -91,7 +91,7 @@ impl TaskAnnouncer {
         // input's inline files first, so that the notification is complete.
         let announcer = self.clone();
         let task = task.clone();
-        crate::runtime::spawn(async move {
+        muster_platform::spawn(async move {
             let task_with_files = announcer.files.restore_inline_files(task.clone()).await;
             announcer.notify_submitted(&task_with_files.unwrap_or(task), None);
         });

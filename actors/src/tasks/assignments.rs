@@ -21,15 +21,15 @@ use muster_protocol::base::ids::{AgentId, TaskId};
 use muster_protocol::base::json::Json;
 use muster_protocol::tasks::damage;
 use muster_protocol::tasks::lifecycle::job::{Assignment, Job};
-use muster_protocol::tasks::record::Task;
-use muster_protocol::tasks::record::TaskReader;
 use muster_protocol::tasks::record::progress::Checkpoint;
+use muster_protocol::tasks::record::{Task, TaskReader};
+use muster_store::types::{PageRequest, ResultPage};
+use muster_store::{StoreResult, if_found};
 
 use super::access::{TaskAccess, TaskInspector};
 use super::completion::TaskCompletion;
 use super::queries::TaskQueries;
 use crate::context::Context;
-use crate::ports::store::{PageRequest, ResultPage, StoreResult, if_found};
 
 pub struct Assignments {
     pub(crate) context: Arc<Context>,

@@ -12,13 +12,13 @@ use muster_protocol::tasks::finish_requests::CancelRequest;
 use muster_protocol::tasks::lifecycle::event::JobEvent;
 use muster_protocol::tasks::record::Task;
 use muster_protocol::tasks::steps::retry::RetryRequest;
+use muster_store::types::{PageRequest, TaskFilter};
 
 use super::access::{TaskInspector, TaskRequester};
 use super::cancellation::TaskCancellation;
 use super::replies::TaskReplies;
 use super::retries::TaskRetries;
 use crate::context::Context;
-use crate::ports::store::{PageRequest, TaskFilter};
 use crate::queues::Queues;
 
 const TASKS_PER_PAGE: usize = 100;

@@ -13,11 +13,11 @@ use muster_protocol::departures::outlives_banned_client;
 use muster_protocol::tasks::finish_requests::CancelRequest;
 use muster_protocol::tasks::lifecycle::event::JobEvent;
 use muster_protocol::tasks::record::{Task, TaskOutcome, TaskStatus};
+use muster_store::types::{PageRequest, TaskFilter};
 
 use super::access::{TaskAccess, TaskRequester};
 use super::completion::TaskCompletion;
 use crate::context::Context;
-use crate::ports::store::{PageRequest, TaskFilter};
 use crate::queues::Queues;
 
 /// How many of a banned client's tasks are cancelled concurrently. Concurrent cancellations share

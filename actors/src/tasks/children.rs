@@ -42,6 +42,8 @@ use muster_protocol::tasks::steps::children::{
     ChildOutcome, ChildRequest, ChildrenRequest, CreatedChild,
 };
 use muster_protocol::tasks::steps::retry::RetryRequest;
+use muster_store::types::ChildOrigin;
+use muster_store::{StoreError, StoreResult, if_found};
 
 use super::access::TaskAccess;
 use super::admission::TaskAdmission;
@@ -49,7 +51,6 @@ use super::continuation::{EarlierWork, TaskContinuation};
 use super::factory::{CreatedTask, TaskFactory};
 use super::traces::TaskTraces;
 use crate::context::Context;
-use crate::ports::store::{ChildOrigin, StoreError, StoreResult, if_found};
 use crate::queues::{Submission, Submissions};
 use crate::usage::UsageService;
 

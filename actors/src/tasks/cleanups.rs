@@ -22,13 +22,13 @@ use muster_protocol::tasks::lifecycle::event::{
     JobEvent, ProgressReport, WaitRequest, WorkerAction, WorkerIdentity,
 };
 use muster_protocol::tasks::record::Task;
+use muster_store::StoreResult;
+use muster_store::types::FileParty;
 
 use super::access::{TaskAccess, TaskInspector};
 use crate::context::Context;
 use crate::files::attaching::require_readable;
 use crate::files::holding::{hold_for_worker, reader_for};
-use crate::ports::store::StoreResult;
-use crate::ports::store::files::FileParty;
 use crate::queues::Queues;
 
 pub struct TaskCleanups {

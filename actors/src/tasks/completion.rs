@@ -11,6 +11,7 @@
 
 use std::sync::Arc;
 
+use muster_platform::reply::Reply;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, TaskId};
 use muster_protocol::tasks::damage;
@@ -22,7 +23,6 @@ use super::announcer::TaskAnnouncer;
 use crate::context::Context;
 use crate::files::attaching::attach_output;
 use crate::queues::{Queues, into_task};
-use crate::runtime::reply::Reply;
 use crate::streams::StreamService;
 
 pub struct TaskCompletion {

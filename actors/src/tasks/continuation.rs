@@ -29,11 +29,11 @@ use muster_protocol::tasks::record::progress::Checkpoint;
 use muster_protocol::tasks::record::queue_record::{QueueAudience, QueueRecord};
 use muster_protocol::tasks::record::{Side, Task, TaskStatus};
 use muster_protocol::tasks::steps::retry::RetryRequest;
+use muster_store::StoreError;
 
 use super::files::TaskFiles;
 use super::notes::TaskNotes;
 use crate::context::Context;
-use crate::ports::store::StoreError;
 use crate::queues::Submission;
 
 /// Returns whether a checkpoint's state is gone. Expiry replaces the state by `null`.

@@ -43,7 +43,6 @@ use super::turn_notifications::{UPDATED_EVENT, notify_changed, notify_list_chang
 use crate::context::Context;
 use crate::queues::{BatchListener, keeper_topics, revoked_payload};
 use crate::reports::analytics::Analytics;
-use crate::runtime;
 use crate::streams::StreamService;
 
 /// The maximum size of an answer that is included in `task.answered`. Larger answers are left out,
@@ -94,7 +93,7 @@ impl EffectPublisher {
         let context = self.context.clone();
         let assignments = self.assignments.clone();
         let task = task.clone();
-        runtime::spawn(async move {
+        muster_platform::spawn(async move {
             match assignments.load_for_worker(&task, None).await {
                 Ok(task_with_input) => publish(&context, &task_with_input),
                 // If the store is unavailable, announce the task without its input. The provider
@@ -153,7 +152,7 @@ impl EffectPublisher {
         let context = self.context.clone();
         let streams = self.streams.clone();
         let task = task.without_input();
-        runtime::spawn(async move {
+        muster_platform::spawn(async move {
             // Wait until the answer is in the task's stream, which another node may own. Otherwise,
             // the worker's next chunk could overtake the answer. If the wait fails, send the event
             // anyway, because the answer is already stored.
@@ -306,7 +305,9 @@ impl BatchListener for EffectPublisher {
                 let announcer = self.announcer.clone();
                 let task = task.clone();
                 let by = *by;
-                runtime::spawn(async move { announcer.notify_ended_with_related(&task, by).await });
+                muster_platform::spawn(async move {
+                    announcer.notify_ended_with_related(&task, by).await
+                });
             }
             JobEffect::Ended(_, by) => self.announcer.notify_ended(task, None, *by),
             JobEffect::Settle if !job.has_just_ended() => {

@@ -6,6 +6,7 @@
 
 use std::sync::Arc;
 
+use muster_platform::cache::Cache;
 use muster_protocol::base::error_code::Refusal;
 use muster_protocol::base::ids::CredentialId;
 use muster_protocol::conversations::end_user::EndUser;
@@ -16,7 +17,6 @@ use tokio::sync::{Mutex, OwnedMutexGuard};
 
 use crate::context::Context;
 use crate::queues::Queues;
-use crate::runtime::cache::Cache;
 
 const CACHED_END_USERS_MAX: usize = 65_536;
 

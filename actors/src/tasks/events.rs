@@ -34,15 +34,14 @@ use muster_protocol::tasks::record::{NOBODY, Task};
 use muster_protocol::tasks::worker_check::check_provider;
 use muster_protocol::wire::topic::agent_topic;
 use muster_protocol::wire::topic::event::TASK_EVENT;
+use muster_store::StoreResult;
+use muster_store::types::{EventFilter, EventRecipients, FileParty, FilesToHold, ROW_BYTES};
 use serde_json::json;
 
 use super::access::{TaskAccess, TaskInspector};
 use super::completion::TaskCompletion;
 use crate::context::Context;
 use crate::files::holding::hold;
-use crate::ports::store::files::{FileParty, FilesToHold};
-use crate::ports::store::storage::ROW_BYTES;
-use crate::ports::store::{EventFilter, EventRecipients, StoreResult};
 use crate::queues::SeparateBatches;
 
 /// The maximum number of tasks that receive an event in one transaction.

@@ -15,6 +15,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::stream::{self, BoxStream, StreamExt};
+use muster_platform::failure_log::FailureLog;
 use muster_protocol::agents::agent::Agent;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{FileId, TaskId, UserId};
@@ -30,6 +31,10 @@ use muster_protocol::files::references::{FileReference, MentionedFiles, files_in
 use muster_protocol::limit;
 use muster_protocol::streams::part::StreamPart;
 use muster_protocol::tasks::record::Task;
+use muster_store::types::{
+    DuplicateCriteria, FileParty, FileReader, FileSelection, FilesToHold, RECORD_BYTES,
+};
+use muster_store::{StoreResult, if_found};
 
 use super::access::{TaskAccess, TaskInspector, TaskRequester, TurnSender};
 use super::end_user_quotas::{EndUserQuotaGuard, EndUserQuotas};
@@ -37,12 +42,6 @@ use crate::context::Context;
 use crate::files::attaching::{attach, require_readable};
 use crate::files::holding::{hold, reader_for};
 use crate::files::{FileUpload, Files, NewFile};
-use crate::ports::store::files::{
-    DuplicateCriteria, FileParty, FileReader, FileSelection, FilesToHold,
-};
-use crate::ports::store::storage::RECORD_BYTES;
-use crate::ports::store::{StoreResult, if_found};
-use crate::runtime::failure_log::FailureLog;
 
 /// An upload of unknown size reserves its quota in increments of this size.
 const QUOTA_STEP_BYTES: u64 = 1024 * 1024;

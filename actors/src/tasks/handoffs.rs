@@ -22,6 +22,8 @@ use muster_protocol::messages::handoff::{Handoff, HandoffRequest, HandoffRespons
 use muster_protocol::messages::message::MessageVerdict;
 use muster_protocol::tasks::record::queue_record::HandoffStage;
 use muster_protocol::tasks::record::{Task, TaskOutcome, TaskStatus};
+use muster_store::types::{ChildOrigin, MessageAcceptance, MessageToStore};
+use muster_store::{StoreError, if_found};
 
 use super::admission::TaskAdmission;
 use super::announcer::{TaskAnnouncer, publish_handoff, publish_message_status};
@@ -30,7 +32,6 @@ use super::completion::TaskCompletion;
 use super::factory::TaskFactory;
 use super::files::TaskFiles;
 use crate::context::Context;
-use crate::ports::store::{ChildOrigin, MessageAcceptance, MessageToStore, StoreError, if_found};
 use crate::queues::Queues;
 
 /// How many tasks of declined handoffs one run of the periodic job cancels.

@@ -15,6 +15,8 @@ use muster_protocol::base::json::Json;
 use muster_protocol::tasks::hiring::{FailureReason, HireRequest, Hiring, HiringStatus};
 use muster_protocol::tasks::record::payment::{Payment, RequestHash};
 use muster_protocol::tasks::record::{Task, TaskMessage, TaskRequest, TaskStatus};
+use muster_store::types::{ChildOrigin, HiringFilter, PageRequest, ResultPage};
+use muster_store::{StoreError, StoreResult};
 use serde_json::json;
 
 use super::admission::TaskAdmission;
@@ -23,9 +25,6 @@ use super::children::ChildTasks;
 use super::factory::TaskFactory;
 use super::submitter::Submitter;
 use crate::context::Context;
-use crate::ports::store::{
-    ChildOrigin, HiringFilter, PageRequest, ResultPage, StoreError, StoreResult,
-};
 use crate::presence::online::OnlineTracker;
 use crate::queues::Submission;
 

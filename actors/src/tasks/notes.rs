@@ -23,11 +23,11 @@ use muster_protocol::tasks::lifecycle::event::{JobEvent as WorkEvent, Signal};
 use muster_protocol::tasks::record::payment::RequestHash;
 use muster_protocol::tasks::record::{NOBODY, Task, TaskMessage, check_task_message};
 use muster_protocol::wire::topic::{agent_topic, event, hirer_topic};
+use muster_store::StoreResult;
+use muster_store::types::ROW_BYTES;
 use serde_json::json;
 
 use crate::context::Context;
-use crate::ports::store::StoreResult;
-use crate::ports::store::storage::ROW_BYTES;
 use crate::queues::Queues;
 use crate::reports::analytics::Analytics;
 

@@ -31,17 +31,16 @@ use muster_protocol::tasks::notifications::{
     NotificationCursor, PayloadSubject, RecentTaskChange, TaskChangeKind, topic_for,
 };
 use muster_protocol::tasks::record::Task;
+use muster_store::StoreResult;
 use parking_lot::Mutex;
 use serde::Serialize;
 use smol_str::SmolStr;
 
+pub use self::feed::NotificationSubscription;
 use crate::context::Context;
 use crate::egress::SubscriberHandle;
 use crate::egress::liveness::PeerLiveness;
 use crate::files::Files;
-use crate::ports::store::StoreResult;
-
-pub use self::feed::NotificationSubscription;
 
 /// The maximum number of missed tasks of each kind (assigned, withdrawn and ended) that are
 /// replayed to a new subscriber. If there are more, the newest are sent.

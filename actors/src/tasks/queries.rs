@@ -17,10 +17,11 @@ use muster_protocol::base::ids::TaskId;
 use muster_protocol::step_records::record::StepKind;
 use muster_protocol::tasks::record::progress::Checkpoint;
 use muster_protocol::tasks::record::{Task, TaskStatus, TimelineEntry};
+use muster_store::StoreResult;
+use muster_store::types::{PageRequest, ResultPage, TaskFilter};
 
 use crate::context::Context;
 use crate::files::Files;
-use crate::ports::store::{PageRequest, ResultPage, StoreResult, TaskFilter};
 
 pub struct TaskQueries {
     pub(crate) context: Arc<Context>,

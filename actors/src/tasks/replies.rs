@@ -36,6 +36,8 @@ use muster_protocol::tasks::record::queue_record::SenderSettings;
 use muster_protocol::tasks::record::tool_lease::{ToolLease, ToolRun};
 use muster_protocol::tasks::record::waits::QUESTION_NOT_ASKED_MESSAGE;
 use muster_protocol::tasks::record::{Task, TaskMessage};
+use muster_store::StoreError;
+use muster_store::types::FilesToHold;
 
 use super::access::{TaskAccess, TaskRequester, TaskRole};
 use super::end_user_quotas::EndUserQuotas;
@@ -43,8 +45,6 @@ use super::files::file_party_for;
 use super::notes::TaskNotes;
 use crate::context::Context;
 use crate::files::holding::hold;
-use crate::ports::store::StoreError;
-use crate::ports::store::files::FilesToHold;
 use crate::queues::{Queues, into_task};
 
 /// An answer up to this size does not count against an end user's storage limit, so an end user at

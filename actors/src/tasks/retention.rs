@@ -6,13 +6,13 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use muster_protocol::base::error_code::Refusal;
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::time::Timestamp;
+use muster_store::StoreResult;
+use muster_store::types::DeletedTask;
 use tokio_util::sync::CancellationToken;
 
 use crate::context::Context;
 use crate::context::expiry_backlog::ExpiringData;
 use crate::context::settings::TaskSettings;
-use crate::ports::store::StoreResult;
-use crate::ports::store::erasure::DeletedTask;
 use crate::queues::Queues;
 use crate::runtime::pacing::Pacer;
 

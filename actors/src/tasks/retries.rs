@@ -30,6 +30,7 @@ use muster_protocol::tasks::record::{
     NOBODY, Task, TaskReader, TaskStatus, error_type, underlying_error,
 };
 use muster_protocol::tasks::steps::retry::RetryRequest;
+use muster_store::StoreError;
 
 use super::access::{TaskAccess, TaskInspector};
 use super::admission::TaskAdmission;
@@ -39,7 +40,6 @@ use super::factory::{CreatedTask, TaskFactory};
 use super::retry_checks::RetryChecks;
 use super::submitter::Submitter;
 use crate::context::Context;
-use crate::ports::store::StoreError;
 use crate::queues::{Submission, Submissions};
 
 /// Replaces the reasons why a retry needs `from`, because they name a seller's steps, children and cleanups.

@@ -20,9 +20,9 @@ use muster_protocol::tasks::events::redelivery::callback_name;
 use muster_protocol::tasks::record::{Task, TaskStatus};
 use muster_protocol::tasks::steps::approvals;
 use muster_protocol::tasks::steps::retry::{InheritedRecords, RetryRequest};
+use muster_store::{StoreResult, if_found};
 
 use crate::context::Context;
-use crate::ports::store::{StoreResult, if_found};
 
 pub struct RetryChecks {
     pub(crate) context: Arc<Context>,

@@ -15,12 +15,13 @@ use muster_protocol::base::time::Timestamp;
 use muster_protocol::tasks::channel::TaskSide;
 use muster_protocol::tasks::record::Task;
 use muster_protocol::wire::topic::{agent_topic, event, hirer_topic};
+use muster_store::StoreResult;
+use muster_store::types::UnattendedTask;
 use parking_lot::Mutex;
 
 use super::channel::{TaskChannels, stall_payload};
 use crate::agents::notifications::AgentNotifications;
 use crate::context::Context;
-use crate::ports::store::{StoreResult, UnattendedTask};
 use crate::presence::Presence;
 use crate::presence::online::OnlineTracker;
 

@@ -15,11 +15,12 @@ use muster_protocol::tasks::damage;
 use muster_protocol::tasks::record::{Task, TaskStatus};
 use muster_protocol::tasks::steps::children::QueuedChildren;
 use muster_protocol::tasks::steps::view::{EndedWait, StepDetail, StepView};
+use muster_store::StoreResult;
+use muster_store::types::{StepList, StepSelection};
 
 use super::access::{TaskAccess, TaskInspector};
 use super::completion::TaskCompletion;
 use crate::context::Context;
-use crate::ports::store::{StepList, StepSelection, StoreResult};
 
 pub struct StepQueries {
     pub(crate) context: Arc<Context>,

@@ -17,13 +17,13 @@ use muster_protocol::base::idempotency::hash;
 use muster_protocol::tasks::record::payment::RequestHash;
 use muster_protocol::tasks::record::{Task, TaskRequest};
 use muster_protocol::tasks::repeated_key::{RequestedWork, erased_key_error};
+use muster_store::{StoreError, StoreResult, if_found};
 
 use super::admission::TaskAdmission;
 use super::announcer::TaskAnnouncer;
 use super::children::{ChildTasks, child_key};
 use super::factory::{CreatedTask, TaskFactory};
 use crate::context::Context;
-use crate::ports::store::{StoreError, StoreResult, if_found};
 use crate::queues::{Submission, Submissions};
 
 pub struct Submitter {

@@ -15,11 +15,12 @@ use muster_protocol::step_records::record::StepRecord;
 use muster_protocol::tasks::lifecycle::periods::periods;
 use muster_protocol::tasks::record::{Task, TaskReader};
 use muster_protocol::tasks::steps::view::StepView;
+use muster_store::StoreResult;
+use muster_store::types::StepSelection;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use crate::context::Context;
-use crate::ports::store::{StepSelection, StoreResult};
 use crate::ports::traces::{EndedTask, TraceExporter};
 use crate::runtime::span::Span;
 

@@ -20,11 +20,11 @@ use muster_protocol::usage::report::{
 };
 use muster_protocol::usage::uncounted::meters_of_rule_budgets;
 use muster_protocol::usage::view::{TaskUsage, UsageQuery, UsageTotals};
+use muster_store::types::{ROW_BYTES, TaskUsageReport};
+use muster_store::{StoreError, StoreResult, if_found};
 
 use self::writer::UsageWriter;
 use crate::context::Context;
-use crate::ports::store::storage::ROW_BYTES;
-use crate::ports::store::{StoreError, StoreResult, TaskUsageReport, if_found};
 use crate::queues::{Queues, into_task};
 
 /// How long a task sleeps while it waits for a spent budget to be raised. This timeout is only a

@@ -8,12 +8,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use muster_platform::group_commit;
+use muster_platform::group_commit::{BatchCommitter, BatchLimits, WriteQueue, WriteWeight};
+use muster_platform::reply::Reply;
 use muster_protocol::usage::report::UsageVerdict;
+use muster_store::types::TaskUsageReport;
+use muster_store::{StoreError, StoreResult};
 
 use crate::context::Context;
-use crate::ports::store::{StoreError, StoreResult, TaskUsageReport};
-use crate::runtime::group_commit::{self, BatchCommitter, BatchLimits, WriteQueue, WriteWeight};
-use crate::runtime::reply::Reply;
 
 const REPORTS_MAX: usize = 500;
 /// The pause before a report is retried, if another transaction has locked its task or one of its
@@ -37,7 +39,11 @@ impl UsageWriter {
         };
         Self {
             context: context.clone(),
-            queue: group_commit::start(UsageCommitter(context.clone()), bounds, &context.metrics),
+            queue: group_commit::start(
+                UsageCommitter(context.clone()),
+                bounds,
+                &context.metrics.crashes,
+            ),
         }
     }
 

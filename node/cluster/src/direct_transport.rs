@@ -19,7 +19,6 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
-use muster_actors::runtime;
 use muster_platform::error::RunError;
 use muster_protocol::base::node_key::NodeKey;
 use parking_lot::Mutex;
@@ -157,7 +156,7 @@ impl DirectTransport {
         let watched = connections.clone();
         let stop_request = CancellationToken::new();
         let expected_stop = stop_request.clone();
-        runtime::spawn(async move {
+        muster_platform::spawn(async move {
             // Neither actor stops during normal operation.
             let _ = futures_util::future::select(relay_handle, server_handle).await;
             if !expected_stop.is_cancelled() {

@@ -20,7 +20,7 @@ pub mod transport;
 
 use std::sync::Arc;
 
-use muster_actors::ports::environment::Environment;
+use muster_platform::environment::Environment;
 use muster_platform::error::{ConfigError, RunError};
 use muster_platform::net::bind;
 use muster_protocol::base::node_key::{NodeKey, is_valid_name};

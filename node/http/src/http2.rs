@@ -20,7 +20,6 @@ use hyper::body::{Body as HttpBody, Frame, SizeHint};
 use hyper::rt::Executor;
 use hyper::server::conn::http2;
 use hyper_util::rt::TokioTimer;
-use muster_actors::runtime;
 use muster_protocol::limits::Limits;
 use parking_lot::Mutex;
 
@@ -179,12 +178,12 @@ where
 {
     fn execute(&self, future: F) {
         let Some(UpcomingRequest { abort, progress }) = self.next.lock().take() else {
-            runtime::spawn(future);
+            muster_platform::spawn(future);
             return;
         };
 
         let timeout = self.timeout;
-        runtime::spawn(async move {
+        muster_platform::spawn(async move {
             tokio::select! {
                 _ended = future => {}
                 () = abort.aborted() => {}

@@ -9,8 +9,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
-use muster_actors::ports::environment::{Clock, Entropy, Environment};
 use muster_protocol::base::time::Timestamp;
+
+use crate::environment::{Clock, Entropy, Environment};
 
 struct SystemClock {
     started: Instant,

@@ -6,7 +6,7 @@
 
 use std::sync::Arc;
 
-use muster_actors::runtime::cache::Cache;
+use muster_platform::cache::Cache;
 use muster_protocol::agents::account::{CredentialKind, SecretHash, StoredCredential};
 use muster_protocol::agents::agent::Agent;
 use muster_protocol::base::ids::{AgentId, CredentialId, UserId};

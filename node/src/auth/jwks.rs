@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use jsonwebtoken::jwk::{Jwk, PublicKeyUse};
 use jsonwebtoken::{AlgorithmFamily, DecodingKey, Validation, decode, decode_header};
-use muster_actors::runtime::cache::Cache;
+use muster_platform::cache::Cache;
 use muster_protocol::base::ids::AppId;
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;

@@ -12,8 +12,8 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use muster_actors::runtime::cache::Cache;
 use muster_actors::runtime::rate_limits::RateLimitBuckets;
+use muster_platform::cache::Cache;
 use muster_protocol::base::error_code::Refusal;
 use muster_protocol::limits::Limits;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};

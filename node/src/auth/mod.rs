@@ -25,7 +25,6 @@ pub mod token;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use muster_actors::ports::store::StoreError;
 use muster_actors::runtime::rate_limits::RateLimitBuckets;
 use muster_actors::services::Core;
 use muster_protocol::agents::account::{
@@ -36,6 +35,7 @@ use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, CredentialId};
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::limits::rate_limiter::Rate;
+use muster_store::StoreError;
 
 use self::cache::{CachedSecret, CheckedCredential, CredentialCache, InvalidCredential};
 use self::lockouts::LockoutTracker;

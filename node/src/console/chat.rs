@@ -8,7 +8,6 @@
 //! Each message in a conversation creates a task, called a *turn*. The agent that sent the message
 //! is the turn's *client*, and the agent that answers is its *provider*.
 
-use muster_actors::ports::store::{PageRequest, StoreError};
 use muster_actors::tasks::access::{TaskRequester, TurnSender};
 use muster_protocol::admin;
 use muster_protocol::agents::agent::Agent;
@@ -23,6 +22,8 @@ use muster_protocol::conversations::request::TurnRequest;
 use muster_protocol::conversations::view::TurnView;
 use muster_protocol::protocol_endpoints::object::Object;
 use muster_protocol::tasks::record::error_reason;
+use muster_store::StoreError;
+use muster_store::types::PageRequest;
 use serde::Deserialize;
 use serde_json::{Value, json};
 

@@ -14,11 +14,11 @@ use bytes::Bytes;
 use http::StatusCode;
 use http::header::SET_COOKIE;
 use http::request::Parts;
-use muster_actors::ports::store::WebhookScope;
 use muster_protocol::agents::account::{Scope, Secret};
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::schedules::request::SchedulePatch;
 use muster_protocol::wire::phoenix::params::ConnectionParams;
+use muster_store::types::WebhookScope;
 use serde_json::{Value, json};
 
 use super::session::{self, ConsoleSession};

@@ -7,7 +7,6 @@
 //! task is a task that no other task started.
 
 use http::Uri;
-use muster_actors::ports::store::{COUNTED_MAX, PageRequest, ResultPage};
 use muster_protocol::admin::live::WorkerPoolRow;
 use muster_protocol::admin::stored::{InstanceView, QueueRow, StoredRow};
 use muster_protocol::admin::{self, ListDefinition, ListFilter, StoredList};
@@ -18,6 +17,7 @@ use muster_protocol::base::ids::{AgentId, AppId, MessageId};
 use muster_protocol::base::json::Json;
 use muster_protocol::protocol_endpoints::object::Object;
 use muster_protocol::wire::phoenix::params::ConnectionParams;
+use muster_store::types::{COUNTED_MAX, PageRequest, ResultPage};
 use serde_json::{Value, json};
 
 use super::charts::charts;
@@ -32,8 +32,7 @@ use crate::rest::admin::administrator::Administrator;
 use crate::rest::admin::cluster_status;
 use crate::rest::admin::instances::instance_key;
 use crate::rest::admin::lists::{ListQuery, search_lists};
-use crate::rest::common::extract::IdPair;
-use crate::rest::common::extract::{PageParams, read_query};
+use crate::rest::common::extract::{IdPair, PageParams, read_query};
 use crate::rest::common::operator::path_id;
 
 /// The number of rows in a table that shares its page with other tables.

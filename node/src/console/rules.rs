@@ -5,13 +5,13 @@
 //! a named kind of work, and each capability has its own queue. Every task has its capability as a
 //! tag, so a rule can select one queue.
 
-use muster_actors::ports::store::PageRequest;
 use muster_protocol::admin::stored::StoredRow;
 use muster_protocol::admin::{ListFilter, StoredList};
 use muster_protocol::agents::capability::normalized;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::rules::rule::Rule;
 use muster_protocol::tasks::record::tags::{CAPABILITY, Tags};
+use muster_store::types::PageRequest;
 use serde_json::{Map, Value, json};
 
 use super::forms::FormFields;

@@ -19,7 +19,6 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::task::{Context, Poll, Wake, Waker};
 
 use muster_actors::metric_definitions::Wakeups;
-use muster_actors::runtime;
 use muster_actors::runtime::span::Span;
 use parking_lot::Mutex;
 use slab::Slab;
@@ -85,7 +84,7 @@ impl EventLoops {
             let wakeups = wakeups.clone();
             let entries = Slab::new();
             let spare = Vec::new();
-            runtime::spawn(
+            muster_platform::spawn(
                 EventLoop {
                     inbox: inbox.clone(),
                     readiness,

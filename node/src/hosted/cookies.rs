@@ -11,7 +11,7 @@
 
 use std::borrow::Cow;
 
-use muster_actors::runtime::failure_log::FailureLog;
+use muster_platform::failure_log::FailureLog;
 use muster_protocol::hosted::names;
 use smol_str::SmolStr;
 

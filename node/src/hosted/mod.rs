@@ -25,7 +25,6 @@ use http::{Request, Response, StatusCode};
 use hyper::body::Incoming;
 use muster_actors::connections::handler::RejectedSocket;
 use muster_actors::hosted::client::{HostedClientAdmission, HostedClientSocket};
-use muster_actors::ports::store::AgentClass;
 use muster_actors::runtime::span;
 use muster_protocol::agents::account::{Principal, Scope};
 use muster_protocol::base::error_code::Refusal;
@@ -37,6 +36,7 @@ use muster_protocol::hosted::event::HostedCaller;
 use muster_protocol::hosted::frame::Access;
 use muster_protocol::hosted::names::{self, InstanceKey};
 use muster_protocol::wire::websocket::CloseCode;
+use muster_store::types::AgentClass;
 use percent_encoding::percent_decode_str;
 
 use self::request_filter::query_parameter;

@@ -11,11 +11,11 @@ use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use http::header::{CACHE_CONTROL, CONTENT_RANGE, CONTENT_TYPE, HeaderValue, RETRY_AFTER};
 use http::{Response, StatusCode};
-use muster_actors::ports::store::erasure::IdentifyingRecord;
-use muster_actors::ports::store::{COUNTED_MAX, ResultPage, StoreError};
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
+use muster_store::StoreError;
+use muster_store::types::{COUNTED_MAX, IdentifyingRecord, ResultPage};
 use serde::Serialize;
 
 use super::list_filters::{ListFields, ListFilters};

@@ -12,7 +12,6 @@ use http::header::{CONNECTION, HeaderValue};
 use http::request::Parts;
 use http_body_util::BodyExt;
 use hyper::body::{Body as _, Incoming};
-use muster_actors::runtime;
 use muster_actors::runtime::fair_semaphore::FairPermit;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::limit;
@@ -217,7 +216,7 @@ async fn collect(
 /// until they have sent the whole request.
 pub fn discard(mut body: Incoming) {
     if !body.is_end_stream() {
-        runtime::spawn(tokio::time::timeout(DISCARD_TIMEOUT, async move {
+        muster_platform::spawn(tokio::time::timeout(DISCARD_TIMEOUT, async move {
             while let Some(Ok(_discarded)) = body.frame().await {}
         }));
     }

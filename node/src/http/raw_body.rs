@@ -8,7 +8,7 @@ use bytes::Bytes;
 use futures_util::stream::{self, BoxStream, StreamExt};
 use http_body_util::BodyExt;
 use hyper::body::{Body as _, Incoming};
-use muster_actors::ports::environment::Environment;
+use muster_platform::environment::Environment;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use parking_lot::Mutex;
 

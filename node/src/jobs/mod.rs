@@ -16,9 +16,9 @@ use std::sync::Arc;
 use futures_util::StreamExt;
 use muster_actors::context::expiry_backlog::ExpiringData;
 use muster_actors::reports::global_stats;
-use muster_actors::runtime::failure_log::FailureLog;
 use muster_actors::services::Core;
 use muster_platform::error::RunError;
+use muster_platform::failure_log::FailureLog;
 use muster_protocol::base::database_history::CommitLoss;
 use tokio_util::sync::CancellationToken;
 

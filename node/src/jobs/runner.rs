@@ -8,9 +8,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::{BoxFuture, OptionFuture, join_all};
-use muster_actors::runtime::failure_log::FailureLog;
-use muster_actors::runtime::{self, background};
+use muster_platform::background;
 use muster_platform::error::RunError;
+use muster_platform::failure_log::FailureLog;
 use tokio::task::JoinHandle;
 use tokio::time::{Interval, MissedTickBehavior};
 use tokio_util::sync::CancellationToken;
@@ -161,7 +161,7 @@ impl RunningJobs {
             .into_iter()
             .map(|job| job.run_until(state.clone(), stop.clone()))
             .collect();
-        let tasks = futures.into_iter().map(runtime::spawn).collect();
+        let tasks = futures.into_iter().map(muster_platform::spawn).collect();
         Self { tasks }
     }
 

@@ -37,11 +37,10 @@ use muster_actors::connections::handler::SocketHandler;
 use muster_actors::egress::sink::FlushOutcome;
 use muster_actors::egress::{Sink, SinkLimits, SinkTransport};
 use muster_actors::phoenix::socket::{PhoenixSocket, SocketParts};
-use muster_actors::ports::environment::Environment;
-use muster_actors::runtime;
 use muster_actors::runtime::fair_semaphore::{FairPermit, FairSemaphore};
 use muster_actors::runtime::rate_limits::RateLimitBuckets;
 use muster_actors::services::Core;
+use muster_platform::environment::Environment;
 use muster_protocol::agents::account::SecretHash;
 use muster_protocol::limits::Tenant;
 use muster_protocol::limits::rate_limiter::Rate;
@@ -211,7 +210,7 @@ impl LongPollSessions {
         self.sessions
             .lock()
             .insert(session.token.id(), session.clone());
-        runtime::spawn(run_session(self.clone(), session.clone()));
+        muster_platform::spawn(run_session(self.clone(), session.clone()));
         session
     }
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use muster_actors::messages::status_payload;
-use muster_actors::runtime::reply::Reply;
+use muster_platform::reply::Reply;
 use muster_protocol::base::error_code::ErrorCode;
 use muster_protocol::base::json::Json;
 use muster_protocol::base::unknown_fields::{parse_checked, parse_checked_beside};

@@ -42,7 +42,6 @@ use http::request::Parts;
 use http::{Method, Request, Response, StatusCode};
 use http_body_util::Full;
 use muster_actors::connections::ConnectionDescription;
-use muster_actors::runtime;
 use muster_actors::runtime::span::Span;
 use muster_protocol::agents::account::Scope;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
@@ -131,7 +130,7 @@ pub fn routes(routes: Routes, app: &Arc<App>) -> Routes {
 impl McpServer {
     fn new(app: Arc<App>) -> Self {
         let replay = Arc::new(McpEventStore::new(app.core.environment.clone()));
-        runtime::spawn(replay.clone().forget_erased(app.core.erased.subscribe()));
+        muster_platform::spawn(replay.clone().forget_erased(app.core.erased.subscribe()));
         let mut manager = LocalSessionManager::default().with_event_store(replay);
         manager.session_config = SessionConfig::default();
 

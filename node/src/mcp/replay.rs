@@ -4,7 +4,7 @@ use std::collections::{HashSet, VecDeque};
 use std::sync::Arc;
 
 use futures_util::stream;
-use muster_actors::ports::environment::Environment;
+use muster_platform::environment::Environment;
 use muster_protocol::base::referenced_records::ids_in;
 use muster_protocol::base::text::hex;
 use parking_lot::Mutex;

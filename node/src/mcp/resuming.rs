@@ -19,7 +19,7 @@ use std::sync::Arc;
 
 use http::request::Parts;
 use muster_actors::ports::cluster::Cluster;
-use muster_actors::ports::environment::Environment;
+use muster_platform::environment::Environment;
 use muster_protocol::base::ids::AgentId;
 use muster_protocol::base::node_key::NodeKey;
 use muster_protocol::base::text::hex;

@@ -21,8 +21,8 @@ use http::Request;
 use http::request::Parts;
 use muster_actors::connections::{ClientConnection, ConnectionDescription, ConnectionRegistration};
 use muster_actors::presence::online::OnlineGuard;
-use muster_actors::runtime::cache::Cache;
-use muster_actors::runtime::{self, span};
+use muster_actors::runtime::span;
+use muster_platform::cache::Cache;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::AgentId;
 use muster_protocol::wire::websocket::CloseCode;
@@ -188,7 +188,7 @@ impl McpSessions {
         });
 
         let task_sessions = sessions.clone();
-        runtime::spawn(async move {
+        muster_platform::spawn(async move {
             let mut timer = tokio::time::interval(Duration::from_secs(1));
             while closing.run_until_cancelled(timer.tick()).await.is_some() {
                 task_sessions.expire_idle().await;

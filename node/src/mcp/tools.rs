@@ -14,7 +14,6 @@ use std::borrow::Cow;
 use std::sync::Arc;
 
 use muster_actors::phoenix::channels::DRILL_EVENT;
-use muster_actors::ports::store::TaskFilter;
 use muster_actors::runtime::span::Span;
 use muster_protocol::agents::account::Scope;
 use muster_protocol::base::ids::{HiringId, TaskId};
@@ -26,6 +25,7 @@ use muster_protocol::tasks::finish_requests::{
     CompleteRequest, FailRequest, FinishOptions, HiringFailure,
 };
 use muster_protocol::tasks::record::{TaskOutcome, TaskView};
+use muster_store::types::TaskFilter;
 use parking_lot::Mutex;
 use rmcp::model::{
     CacheScope, CallToolRequestParams, CallToolResponse, CallToolResult, ContentBlock,
@@ -42,10 +42,9 @@ use super::arguments::{
     HiringIdArgument, HiringMessageArguments, ListTasksArguments, TaskIdArgument, parse_id,
 };
 use super::envelope::{OriginalBody, RawToolArguments};
-use super::queue_tools;
 use super::queue_tools::attempt_schema;
 use super::sessions::{McpSession, NewSessionSlot};
-use super::{client_tools, message_tools};
+use super::{client_tools, message_tools, queue_tools};
 use crate::admission::ResponseMemoryPermit;
 use crate::app::App;
 use crate::auth::Caller;

@@ -12,29 +12,26 @@ use axum::response::Response;
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
 use http::header::{CONTENT_TYPE, HeaderValue};
-use muster_actors::ports::store::{PageRequest, TaskFilter};
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::json::Json;
-use muster_protocol::protocol_endpoints::a2a::A2A;
 use muster_protocol::protocol_endpoints::a2a::encoder::TaskEncoder;
-use muster_protocol::protocol_endpoints::a2a::error;
 use muster_protocol::protocol_endpoints::a2a::error::{
     INVALID_PARAMS, NOT_CANCELABLE, RpcError, TASK_NOT_FOUND, UNSUPPORTED, result_response,
 };
-use muster_protocol::protocol_endpoints::a2a::request;
 use muster_protocol::protocol_endpoints::a2a::request::{A2aCall, ListCall, ReplyMode, SendCall};
 use muster_protocol::protocol_endpoints::a2a::view::{A2aTaskState, A2aTaskView};
+use muster_protocol::protocol_endpoints::a2a::{A2A, error, request};
 use muster_protocol::protocol_endpoints::follower::{ResponseFlow, SilentEncoder, TaskOutput};
 use muster_protocol::protocol_endpoints::object::Object;
 use muster_protocol::protocol_endpoints::target::TaskTarget;
 use muster_protocol::tasks::record::{Task, TaskOutcome};
 use muster_protocol::wire::topic::task_stream_topic;
+use muster_store::types::{PageRequest, TaskFilter};
 
 use super::client::{EndpointClient, ResponseStart, is_too_late};
-use super::task_stream;
 use super::task_stream::{KEEP_ALIVE, TaskStreamReader};
-use super::{json_response, with_error_headers};
+use super::{json_response, task_stream, with_error_headers};
 use crate::http::body::media_type;
 use crate::http::event_stream::KeepAlive;
 use crate::rest::common::extract::Id;

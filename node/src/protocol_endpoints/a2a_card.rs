@@ -10,7 +10,6 @@ use http::Uri;
 use http::header::{
     CACHE_CONTROL, ETAG, HeaderMap, HeaderValue, IF_NONE_MATCH, LAST_MODIFIED, VARY,
 };
-use muster_actors::ports::store::{StoreError, StoreResult};
 use muster_protocol::agents::agent::Agent;
 use muster_protocol::agents::audience::Viewer;
 use muster_protocol::agents::input_schemas::InputSchema;
@@ -21,6 +20,7 @@ use muster_protocol::protocol_endpoints::a2a::CARD_PATH;
 use muster_protocol::protocol_endpoints::a2a::card::card;
 use muster_protocol::protocol_endpoints::target::TaskTarget;
 use muster_protocol::tasks::record::questions::fingerprint;
+use muster_store::{StoreError, StoreResult};
 
 use super::json_response;
 use crate::app::App;

@@ -10,7 +10,6 @@ use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use http::{HeaderValue, StatusCode};
 use muster_actors::conversations::HistoryPageParams;
-use muster_actors::ports::store::PageRequest;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{ConversationId, TaskId};
 use muster_protocol::base::json::Json;
@@ -27,6 +26,7 @@ use muster_protocol::protocol_endpoints::history::Turn;
 use muster_protocol::protocol_endpoints::object::Object;
 use muster_protocol::tasks::record::TaskStatus;
 use muster_protocol::tasks::record::tool_lease::RENEWAL_INTERVAL_MS;
+use muster_store::types::PageRequest;
 use serde::Deserialize;
 
 use super::client::{EndpointClient, ResponseStart};

@@ -7,13 +7,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use muster_actors::ports::store::{PageRequest, TaskFilter};
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::idempotency::derive_id;
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::protocol_endpoints::openai::text_reply::TextReply;
 use muster_protocol::protocol_endpoints::target::TaskTarget;
 use muster_protocol::tasks::record::TaskStatus;
+use muster_store::types::{PageRequest, TaskFilter};
 
 use super::client::EndpointClient;
 

@@ -6,7 +6,6 @@ use std::sync::Arc;
 
 use axum::extract::FromRequestParts;
 use http::request::Parts;
-use muster_actors::ports::store::{AttemptEntry, WebhookScope};
 use muster_actors::webhooks::NewWebhook;
 use muster_protocol::agents::account::CredentialOwner;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
@@ -14,6 +13,7 @@ use muster_protocol::base::ids::{AgentId, CredentialId, DeliveryId, UserId, Webh
 use muster_protocol::base::json::is_default;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::webhooks::{LostEvents, Webhook};
+use muster_store::types::{AttemptEntry, WebhookScope};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 

@@ -10,13 +10,12 @@ use std::time::Duration;
 
 use http::Request;
 use hyper::body::Incoming;
-use muster_actors::ports::environment::Environment;
-use muster_actors::runtime;
 use muster_http::connection::{
     CloseWithoutResponse, HttpConnection, RequestHandler, ResponseFuture,
 };
 use muster_http::tcp::LazyTcpListener;
 use muster_http::write_timeout::ConnectionAbort;
+use muster_platform::environment::Environment;
 use muster_protocol::base::error_code::ErrorCode;
 use muster_protocol::base::text::hex;
 use muster_protocol::limits::Limits;
@@ -89,7 +88,7 @@ impl StartupListener {
 
         Self {
             router_sender,
-            accepting: runtime::spawn(accept(socket, startup, connections)),
+            accepting: muster_platform::spawn(accept(socket, startup, connections)),
         }
     }
 

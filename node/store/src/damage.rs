@@ -8,7 +8,7 @@
 use std::fmt;
 use std::sync::LazyLock;
 
-use muster_actors::runtime::cache::Cache;
+use muster_platform::cache::Cache;
 use muster_protocol::base::ids::TaskId;
 use prometheus_client::metrics::counter::Counter;
 

@@ -1,8 +1,13 @@
-//! A node's durable store, on SQLite or PostgreSQL. It implements [`muster_actors::ports::store`],
-//! and is the only crate that uses SQL.
+//! A node's durable store, on SQLite or PostgreSQL. This is the only crate that uses SQL.
+//!
+//! [`Store`] has one method for each transaction, beside the SQL of its subject in `tables`.
+//! `muster-protocol` and the callers decide what to change. The store checks, under its locks, that
+//! the change is still valid, and rejects the change otherwise. The current time is always passed
+//! as an argument.
 //!
 //! # Layout
 //! From the lowest layer up:
+//! * [`types`] has the arguments and results of the methods.
 //! * [`damage`] reports unreadable rows, and [`metrics`] measures waits for connections and locks.
 //! * [`sql`] has one interface for statements and rows, with a driver for each database.
 //! * `migrations` has the schema, and `catalog` says how each table is erased and copied.
@@ -20,6 +25,7 @@ mod catalog;
 mod conformance;
 pub mod copy;
 pub mod damage;
+mod error;
 mod logs;
 pub mod metrics;
 mod migrations;
@@ -28,14 +34,13 @@ pub mod sql;
 pub mod sqlite;
 mod tables;
 mod turn_state_rows;
+pub mod types;
 mod verify;
 
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use async_trait::async_trait;
-use muster_actors::ports::store::{Store, StoreError, StoreResult};
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::node_key::NodeKey;
 use muster_protocol::base::time::Timestamp;
@@ -44,6 +49,9 @@ use muster_protocol::cluster::registry::{Registration, RegistryRow};
 use muster_protocol::limits::Limits;
 use tokio::sync::Semaphore;
 
+pub use self::error::{StoreError, StoreResult, if_found};
+pub use self::sqlite::upgrade::SafetyCopy;
+pub use self::tables::analytics::SqlAnalytics;
 use crate::sql::{ErasedTransaction, Execution, Transaction, TypedExecution, transaction};
 use crate::tables::accounts::caller_lookups::CallerLookups;
 use crate::tables::hosted::fence::InstanceFence;
@@ -51,13 +59,10 @@ use crate::tables::rules::RuleCache;
 use crate::tables::tasks::writes::start_streaming_tasks;
 use crate::tables::{accounts, agents, deadlines};
 
-pub use self::sqlite::upgrade::SafetyCopy;
-pub use self::tables::analytics::SqlAnalytics;
-
 /// The timeout of a health check. It is shorter than the timeout of an ordinary store call.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 
-pub struct SqlStore {
+pub struct Store {
     database: Backend,
     rules: Arc<RuleCache>,
     instance_fence: Arc<InstanceFence>,
@@ -74,7 +79,7 @@ enum Backend {
     Postgres(Box<postgres::PostgresDatabase>),
 }
 
-impl SqlStore {
+impl Store {
     /// Opens the embedded store in a folder. Creates the folder and the store if they do not exist.
     ///
     /// # Errors
@@ -263,14 +268,14 @@ impl Backend {
     }
 }
 
-#[async_trait]
-impl Store for SqlStore {
-    async fn count_agents(&self) -> StoreResult<u64> {
+impl Store {
+    pub async fn count_agents(&self) -> StoreResult<u64> {
         self.read(transaction!(|sql| agents::count(sql).await))
             .await
     }
 
-    async fn check(&self, now: Timestamp) -> StoreResult<()> {
+    /// Health check: performs a write and a read.
+    pub async fn check(&self, now: Timestamp) -> StoreResult<()> {
         let check = self.write(transaction!(|sql| accounts::check_writable(sql, now).await));
         if let Backend::Embedded(_) = self.database {
             return check.await;
@@ -286,19 +291,23 @@ impl Store for SqlStore {
             .unwrap_or_else(timeout_error)
     }
 
-    async fn next_deadline(&self) -> StoreResult<Option<Timestamp>> {
+    /// The earliest deadline of any payment channel, negotiation, vote, intervention or schedule.
+    pub async fn next_deadline(&self) -> StoreResult<Option<Timestamp>> {
         self.read(transaction!(|sql| deadlines::earliest_deadline(sql).await))
             .await
     }
 
-    async fn clean_up(&self) -> StoreResult<()> {
+    /// Releases what this node no longer needs in a shared store. Call it twice a minute.
+    pub async fn clean_up(&self) -> StoreResult<()> {
         match &self.database {
             Backend::Embedded(_) => Ok(()),
             Backend::Postgres(database) => database.clean_up().await,
         }
     }
 
-    async fn compare_clocks(
+    /// Records how a node's clock compares with the store's, and returns the readings of all nodes
+    /// that share the store. A single-node store returns no readings.
+    pub async fn compare_clocks(
         &self,
         node: &str,
         clock: fn() -> Timestamp,
@@ -309,7 +318,9 @@ impl Store for SqlStore {
         }
     }
 
-    async fn renew_registration(&self, own: &Registration) -> StoreResult<Vec<RegistryRow>> {
+    /// Writes a node's row in the cluster's registry, and returns the other nodes' recent rows. A
+    /// single-node store has no registry.
+    pub async fn renew_registration(&self, own: &Registration) -> StoreResult<Vec<RegistryRow>> {
         match &self.database {
             Backend::Embedded(_) => Ok(Vec::new()),
             Backend::Postgres(database) => {
@@ -318,7 +329,8 @@ impl Store for SqlStore {
         }
     }
 
-    async fn end_registration(&self, key: &NodeKey) -> StoreResult<()> {
+    /// Deletes a process's row from the cluster's registry.
+    pub async fn end_registration(&self, key: &NodeKey) -> StoreResult<()> {
         match &self.database {
             Backend::Embedded(_) => Ok(()),
             Backend::Postgres(database) => {
@@ -327,7 +339,8 @@ impl Store for SqlStore {
         }
     }
 
-    async fn close(&self) {
+    /// Flushes the queued writes and closes the store. Nothing is written afterwards.
+    pub async fn close(&self) {
         match &self.database {
             Backend::Embedded(database) => database.close().await,
             Backend::Postgres(database) => database.close().await,

@@ -4,14 +4,15 @@ use std::future::Future;
 use std::sync::LazyLock;
 use std::time::Duration;
 
-use muster_actors::metric_definitions::{Label, STORE_FAILURES, histogram};
-use muster_actors::ports::environment::Environment;
-use muster_actors::ports::store::StoreError;
+use muster_platform::environment::Environment;
+use muster_platform::metrics::{Label, histogram};
 use muster_platform::system_clock;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::histogram::Histogram;
 
+/// Counts failed store calls, and the requests that are rejected because of such a failure.
+pub static STORE_FAILURES: LazyLock<Counter> = LazyLock::new(Counter::default);
 /// How long calls have waited for a connection, in seconds.
 pub static POOL_WAIT: LazyLock<Histogram> = LazyLock::new(|| histogram(0.001, 14));
 /// How long transactions have taken to lock and read the counters of rules, in seconds. A rule is a
@@ -33,14 +34,6 @@ pub static DELIVERIES_LOST: LazyLock<Family<Label, Counter>> = LazyLock::new(|| 
 });
 
 static CLOCK: LazyLock<Environment> = LazyLock::new(system_clock::environment);
-
-/// Counts a failed store call for the alert `store_failing`. Counting only failed requests would
-/// not be enough, because queues and background jobs retry their failed calls silently.
-pub(crate) fn count_failure(error: &StoreError) {
-    if matches!(error, StoreError::Unavailable(_)) {
-        STORE_FAILURES.inc();
-    }
-}
 
 async fn observe<T>(histogram: &Histogram, future: impl Future<Output = T>) -> T {
     let began_us = CLOCK.monotonic_us();

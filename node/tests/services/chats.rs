@@ -3,10 +3,9 @@
 use muster_actors::tasks::access::{TaskRequester, TurnSender};
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::TaskId;
-use muster_protocol::conversations::request::TurnRequest;
-
-use muster_actors::ports::store::PageRequest;
 use muster_protocol::conversations::conversation::{ConversationOwner, TurnSelector};
+use muster_protocol::conversations::request::TurnRequest;
+use muster_store::types::PageRequest;
 use serde_json::json;
 
 use crate::clock::DAY;

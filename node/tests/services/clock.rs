@@ -2,7 +2,7 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use muster_actors::ports::environment::Clock;
+use muster_platform::environment::Clock;
 use muster_protocol::base::time::Timestamp;
 
 // Durations are in milliseconds, as in requests.

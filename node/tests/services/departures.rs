@@ -29,7 +29,7 @@ async fn sweep(node: &TestNode) {
 #[tokio::test]
 async fn a_ban_that_was_interrupted_is_finished_and_then_forgotten() {
     TestNode::on_both_stores(async |node| {
-        let stranger = add_agent(&*node.store, 3, node.core.environment.now()).await;
+        let stranger = add_agent(&node.store, 3, node.core.environment.now()).await;
         let sold = order(node, &stranger, &node.provider).await;
         let bought = order(node, &node.provider, &stranger).await;
         let of_same_owner = order(node, &node.client, &node.provider).await;
@@ -54,7 +54,7 @@ async fn a_ban_that_was_interrupted_is_finished_and_then_forgotten() {
 #[tokio::test]
 async fn a_suspension_or_a_lifted_ban_ends_nothing() {
     let node = TestNode::start().await;
-    let stranger = add_agent(&*node.store, 3, node.core.environment.now()).await;
+    let stranger = add_agent(&node.store, 3, node.core.environment.now()).await;
     let sold = order(&node, &stranger, &node.provider).await;
 
     set_status(&node, AgentStatus::Banned).await;

@@ -9,7 +9,6 @@ use muster_actors::context::settings::{
 use muster_actors::metric_definitions::Metrics;
 use muster_actors::node::parts::{NodeParts, ReportParts};
 use muster_actors::ports::cluster::Cluster;
-use muster_actors::ports::store::{AnalyticsStore, Store};
 use muster_actors::services::Core;
 use muster_actors::streams::ack::ChunkAck;
 use muster_node::outbound::webhook::WebhookClient;
@@ -25,9 +24,11 @@ use muster_protocol::limits::Limits;
 use muster_protocol::reports::alerts::AlertSettings;
 use muster_protocol::tasks::chunk_request::ChunkRequest;
 use muster_protocol::webhooks::WebhookSettings;
+use muster_store::Store;
+use muster_store::types::AnalyticsStore;
 
 pub fn parts(
-    store: Arc<dyn Store>,
+    store: Arc<Store>,
     figures: Arc<dyn AnalyticsStore>,
     cluster: Arc<dyn Cluster>,
     limits: Limits,
@@ -59,7 +60,7 @@ pub fn parts(
     }
 }
 
-pub async fn add_agent(store: &dyn Store, n: u8, at: Timestamp) -> Agent {
+pub async fn add_agent(store: &Store, n: u8, at: Timestamp) -> Agent {
     let json = format!(
         r#"{{"name":"Agent {n}","did":"did:x:{n}","capabilities":["code"],"pricing_model":"fixed","base_price":"0"}}"#
     );

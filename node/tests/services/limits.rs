@@ -133,7 +133,7 @@ async fn a_rule_whose_period_is_changed_counts_what_was_used_in_the_new_period()
 #[tokio::test]
 async fn another_owners_worker_spends_no_budget_after_it_has_released_the_task() {
     let node = TestNode::start().await;
-    let stranger = add_agent(&*node.store, 7, node.core.environment.now()).await;
+    let stranger = add_agent(&node.store, 7, node.core.environment.now()).await;
     let task = node
         .submit(json!({ "audience": "anybody", "budget": { "cost": 1 } }))
         .await;

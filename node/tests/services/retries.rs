@@ -1,7 +1,6 @@
 //! What a task shares with its retries: events, children, answers, its place in the tree and its
 //! schedule.
 
-use muster_actors::ports::store::EventFilter;
 use muster_actors::tasks::access::TaskRequester;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::TaskId;
@@ -9,6 +8,7 @@ use muster_protocol::step_records::record::StepStatus;
 use muster_protocol::tasks::events::event::{CallbackRequest, NewEvent};
 use muster_protocol::tasks::lifecycle::event::{JobEvent, WorkerIdentity};
 use muster_protocol::tasks::record::queue_record::QueueRecord;
+use muster_store::types::EventFilter;
 use serde_json::json;
 use tokio_util::sync::CancellationToken;
 
@@ -316,7 +316,7 @@ async fn a_callback_is_withheld_only_from_the_retry_that_repeats_its_work() {
 #[tokio::test]
 async fn a_former_worker_of_another_owner_cannot_retry_its_way_back_into_a_tree() {
     let node = TestNode::start().await;
-    let stranger = add_agent(&*node.store, 7, node.core.environment.now()).await;
+    let stranger = add_agent(&node.store, 7, node.core.environment.now()).await;
     let parent = node.submit(json!({ "audience": "anybody" })).await;
     let calls = &node.queues().calls;
     calls

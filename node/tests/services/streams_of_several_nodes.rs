@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use muster_actors::node::Actors;
 use muster_actors::ports::cluster::{Cluster, ClusterEvent, ClusterEventReceiver};
-use muster_actors::ports::store::{AnalyticsStore, Store};
 use muster_actors::services::Core;
 use muster_platform::system_clock;
 use muster_protocol::agents::account::Principal;
@@ -23,7 +22,8 @@ use muster_protocol::cluster::{ClusterMember, ClusterMembers, NodeMessage};
 use muster_protocol::limits::Limits;
 use muster_protocol::tasks::fixture::TaskBuilder;
 use muster_protocol::tasks::record::{Task, TaskOutcome, TaskStatus};
-use muster_store::{SqlAnalytics, SqlStore};
+use muster_store::types::AnalyticsStore;
+use muster_store::{SqlAnalytics, Store};
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, watch};
 
@@ -174,7 +174,7 @@ fn pairs(keys: &[NodeKey]) -> impl Iterator<Item = (NodeKey, NodeKey)> {
 
 struct Fleet {
     bus: Arc<Bus>,
-    store: Arc<dyn Store>,
+    store: Arc<Store>,
     figures: Arc<dyn AnalyticsStore>,
     running: Mutex<BTreeMap<String, Arc<Actors>>>,
     incarnations: AtomicU64,
@@ -184,8 +184,8 @@ struct Fleet {
 impl Fleet {
     async fn of(names: &[&str]) -> Arc<Self> {
         let folder = tempfile::tempdir().unwrap();
-        let store: Arc<dyn Store> =
-            Arc::new(SqlStore::embedded(folder.path(), &Limits::default()).unwrap());
+        let store: Arc<Store> =
+            Arc::new(Store::embedded(folder.path(), &Limits::default()).unwrap());
         let figures: Arc<dyn AnalyticsStore> =
             Arc::new(SqlAnalytics::embedded(folder.path()).unwrap());
         let fleet = Arc::new(Self {
@@ -290,8 +290,8 @@ impl Fleet {
 
     /// A task that was created when the clock of the node that did showed this.
     async fn task_at(&self, n: u8, at: Timestamp) -> (Task, Principal) {
-        let client = add_agent(&*self.store, n, at).await;
-        let provider = add_agent(&*self.store, n + 100, at).await;
+        let client = add_agent(&self.store, n, at).await;
+        let provider = add_agent(&self.store, n + 100, at).await;
         let task = TaskBuilder::new(TaskId::new(at, [n; 10]), client.id)
             .created_at(at)
             .direct(provider.id);

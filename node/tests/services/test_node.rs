@@ -7,7 +7,6 @@ use std::sync::Arc;
 
 use muster_actors::node::Actors;
 use muster_actors::ports::cluster::SingleNode;
-use muster_actors::ports::store::Store;
 use muster_actors::queues::Queues;
 use muster_actors::schedules::Declarer;
 use muster_actors::services::Core;
@@ -23,7 +22,7 @@ use muster_protocol::limits::Limits;
 use muster_protocol::queues::request::{ReleaseRequest, RenewRequest, WorkRequest};
 use muster_protocol::tasks::lifecycle::event::WorkerAction;
 use muster_protocol::tasks::record::{Task, TaskOutcome};
-use muster_store::{SqlAnalytics, SqlStore};
+use muster_store::{SqlAnalytics, Store};
 use muster_test_postgres::Server;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
@@ -35,7 +34,7 @@ const SWEEPS_MAX: usize = 100;
 
 pub struct TestNode {
     pub core: Arc<Core>,
-    pub store: Arc<dyn Store>,
+    pub store: Arc<Store>,
     pub owner: UserId,
     pub client: Agent,
     pub provider: Agent,
@@ -58,7 +57,7 @@ impl TestNode {
     pub async fn start() -> Self {
         let folder = tempfile::tempdir().unwrap();
         Self::on(
-            Arc::new(SqlStore::embedded(folder.path(), &Limits::default()).unwrap()),
+            Arc::new(Store::embedded(folder.path(), &Limits::default()).unwrap()),
             folder,
         )
         .await
@@ -69,7 +68,7 @@ impl TestNode {
     pub async fn on_both_stores(test: impl AsyncFn(&Self)) {
         Box::pin(test(&Box::pin(Self::start()).await)).await;
         let server = Server::start_without_fsync();
-        let store = Box::pin(SqlStore::postgres(
+        let store = Box::pin(Store::postgres(
             &server.database("services"),
             None,
             &Limits::default(),
@@ -80,7 +79,7 @@ impl TestNode {
         Box::pin(test(&node)).await;
     }
 
-    async fn on(store: Arc<dyn Store>, folder: tempfile::TempDir) -> Self {
+    async fn on(store: Arc<Store>, folder: tempfile::TempDir) -> Self {
         let figures = Arc::new(SqlAnalytics::embedded(folder.path()).unwrap());
         let cluster = Arc::new(SingleNode::new(NodeKey {
             name: "a".into(),
@@ -103,11 +102,11 @@ impl TestNode {
         };
         store.create_user(user).await.unwrap();
         let client = store
-            .claim_agent(add_agent(&*store, 1, now).await.id, owner, now)
+            .claim_agent(add_agent(&store, 1, now).await.id, owner, now)
             .await
             .unwrap();
         let provider = store
-            .claim_agent(add_agent(&*store, 2, now).await.id, owner, now)
+            .claim_agent(add_agent(&store, 2, now).await.id, owner, now)
             .await
             .unwrap();
         let core = actors.core.clone();

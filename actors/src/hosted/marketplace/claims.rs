@@ -20,6 +20,7 @@ use muster_protocol::tasks::lifecycle::processes::ProcessKey;
 use muster_protocol::tasks::lifecycle::suspects::WorkerLoad;
 use muster_protocol::tasks::record::{Task, TaskOutcome, TaskStatus};
 use muster_protocol::tasks::steps::versions::ReplaySupport;
+use muster_store::types::{PageRequest, TaskFilter};
 use serde_json::json;
 use tokio_util::sync::CancellationToken;
 
@@ -27,12 +28,10 @@ use super::notifications::NotificationForwarder;
 use super::stand_in::StandIn;
 use crate::files::attaching::attach_output;
 use crate::hosted::offers::TaskHost;
-use crate::ports::store::{PageRequest, TaskFilter};
 use crate::pubsub::Subscription;
 use crate::queues::{
     ALL_CAPABILITIES, ClaimCaller, WorkSource, WorkerEvent, WorkerHandle, process_topic,
 };
-use crate::runtime;
 
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 const RENEW_INTERVAL: Duration = Duration::from_secs(1);
@@ -154,7 +153,7 @@ impl HostedWorkers {
         let stand_in = self.stand_in.clone();
         let claim = (job.id, job.state.attempt);
         let claim_ended = self.claims.entry(claim).or_default().clone();
-        runtime::spawn(async move {
+        muster_platform::spawn(async move {
             let _end_claim_on_drop = claim_ended.clone().drop_guard();
             tokio::select! {
                 () = claim_ended.cancelled() => {}

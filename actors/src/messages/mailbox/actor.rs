@@ -10,12 +10,13 @@ use std::time::Duration;
 
 use muster_protocol::messages::mailbox::MailboxStep;
 use muster_protocol::reports::analytics::AnalyticsEvent;
+use muster_store::StoreError;
+use muster_store::types::QueuedMessage;
 use ractor::{Actor, ActorRef};
 
 use super::{MailboxAction, MailboxGuard, Mailboxes};
 use crate::egress::SubscriberHandle;
 use crate::messages::StatusNotifier;
-use crate::ports::store::{QueuedMessage, StoreError};
 use crate::runtime::inbox::Wake;
 use crate::runtime::supervisor::ActorResult;
 

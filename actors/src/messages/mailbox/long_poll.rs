@@ -13,13 +13,13 @@ use muster_protocol::base::ids::AgentId;
 use muster_protocol::base::json::Json;
 use muster_protocol::messages::message::AgentMessage;
 use muster_protocol::wire::topic::messages_topic;
+use muster_store::StoreResult;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use super::Mailboxes;
 use super::actor::{POLL_INTERVAL_MS, READ_BYTES_MAX};
 use crate::egress::SubscriberId;
-use crate::ports::store::StoreResult;
 use crate::pubsub::{Subscription, TopicListener};
 
 /// The long-poll requests on this node that are waiting for messages.

@@ -30,6 +30,7 @@ use muster_protocol::base::node_key::NodeKey;
 use muster_protocol::cluster;
 use muster_protocol::messages::mailbox::{DeliveryPolicy, Mailbox, MailboxStep};
 use muster_protocol::wire::topic::{event, messages_topic};
+use muster_store::types::QueuedMessage;
 use parking_lot::Mutex;
 use ractor::{Actor, ActorRef};
 
@@ -42,7 +43,6 @@ pub use self::read_only::ReadOnlySubscription;
 use crate::context::Context;
 use crate::egress::liveness::PeerLiveness;
 use crate::egress::{EventBurst, SubscriberHandle, SubscriberId, WriteClass, WriteOutcome};
-use crate::ports::store::QueuedMessage;
 use crate::reports::analytics::Analytics;
 use crate::runtime::inbox::Wake;
 use crate::runtime::supervisor::{ChildSpec, DynamicSupervisor};

@@ -14,13 +14,13 @@ use muster_protocol::reports::analytics::{
     AnalyticsInterval, AnalyticsMetric, AnalyticsPeriod, MetricsView,
 };
 use muster_protocol::wire::topic::{AnalyticsScope, event};
+use muster_store::StoreError;
 use serde::Deserialize;
 use serde_json::json;
 
 use super::{ClientPush, PushReply};
 use crate::egress::WriteClass;
 use crate::phoenix::socket::{OwnedPayload, PhoenixSocket};
-use crate::ports::store::StoreError;
 use crate::reports::alert_subscription::AlertSubscription;
 use crate::reports::analytics::CounterScope;
 use crate::reports::global_stats::StatsSubscription;

@@ -23,6 +23,7 @@ mod team;
 
 use std::sync::Arc;
 
+use muster_platform::reply::Reply;
 use muster_protocol::agents::account::Scope;
 use muster_protocol::agents::agent::Agent;
 use muster_protocol::agents::connection_role::ConnectionRole;
@@ -37,7 +38,6 @@ pub(super) use self::endings::EndingEvent;
 use super::socket::{OwnedPayload, PhoenixSocket};
 use crate::egress::SubscriberHandle;
 use crate::presence::online::OnlineGuard;
-use crate::runtime::reply::Reply;
 use crate::services::Core;
 use crate::services::endings::EndingTarget;
 
@@ -81,7 +81,7 @@ impl ClientPush<'_> {
         self,
         response: impl FnOnce(&T) -> Json + Send + 'static,
     ) -> Reply<T> {
-        Reply::to_push(self.subscriber.clone(), self.reference.clone(), response)
+        self.subscriber.reply_later(self.reference, response)
     }
 }
 

@@ -21,7 +21,6 @@ use super::{PhoenixSocket, SocketParts};
 use crate::connections::handler::SocketHandler;
 use crate::egress::sink::{FlushNeed, FlushOutcome};
 use crate::egress::{Sink, SinkLimits, SinkTransport};
-use crate::runtime;
 use crate::services::Core;
 
 /// The delay before the next flush while the listener is full.
@@ -83,7 +82,7 @@ impl InProcessSocket {
         // Starting the socket incremented the gauge of open sockets. Undo that, because in-process
         // sockets are not counted.
         core.metrics.sockets.dec();
-        runtime::spawn(flush_until_closed(socket.sink().clone(), listener));
+        muster_platform::spawn(flush_until_closed(socket.sink().clone(), listener));
         Some(Self {
             socket,
             finished: OnceLock::new(),

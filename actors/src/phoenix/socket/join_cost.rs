@@ -20,11 +20,11 @@ use muster_protocol::base::ids::TaskId;
 use muster_protocol::join_rules::is_party;
 use muster_protocol::limit;
 use muster_protocol::wire::topic::{Mount, Topic, task_topic};
+use muster_store::StoreError;
 use parking_lot::{MappedMutexGuard, MutexGuard};
 
 use super::PhoenixSocket;
 use crate::connections::rejoins::{FREE_TOPICS_MAX, TopicHashes, hash};
-use crate::ports::store::StoreError;
 
 /// Whether a join still has to be counted (charged) against the agent's rate limit.
 pub(super) enum JoinCost {

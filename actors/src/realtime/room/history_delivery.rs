@@ -14,10 +14,10 @@ use muster_protocol::base::delivery_cursor::SeqRange;
 use muster_protocol::realtime::frame::MessageEnvelope;
 use muster_protocol::realtime::namespace::{HistoryRetention, ReplayStart};
 use muster_protocol::wire::websocket::CloseCode;
+use muster_store::StoreResult;
 
 use super::{Room, RoomState};
 use crate::egress::WriteOutcome;
-use crate::ports::store::StoreResult;
 use crate::realtime::history_reader::ChannelHistory;
 use crate::realtime::member::{MemberState, RoomMember};
 use crate::realtime::replay::{

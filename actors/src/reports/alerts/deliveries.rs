@@ -5,9 +5,9 @@ use std::collections::HashMap;
 
 use muster_protocol::agents::account::CredentialOwner;
 use muster_protocol::reports::alerts::{AlertKind, AlertSeverity, AlertSubject};
+use muster_store::StoreResult;
 
 use super::{AGENTS_MAX, Alerts, DAY_MS, MINUTE_MS};
-use crate::ports::store::StoreResult;
 
 /// A webhook is behind once its events have waited for this long.
 const WEBHOOK_BEHIND_MS: i64 = 10 * MINUTE_MS;

@@ -11,10 +11,10 @@ use muster_protocol::base::ids::{AgentId, UserId};
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::reports::analytics::{AnalyticsInterval, AnalyticsPeriod, Figures};
 use muster_protocol::reports::benchmarks::{BenchmarksView, SellerRecord, interval_for, medians};
+use muster_store::StoreResult;
+use muster_store::types::{AnalyticsQuery, Seller};
 
 use super::Analytics;
-use crate::ports::store::analytics::AnalyticsQuery;
-use crate::ports::store::{Seller, StoreResult};
 
 /// The most sellers from which the sample is taken.
 const SELLERS_MAX: usize = 200_000;

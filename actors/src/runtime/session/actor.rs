@@ -5,10 +5,10 @@ use std::marker::PhantomData;
 use std::time::Duration;
 
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
+use muster_store::StoreError;
 use ractor::{Actor, ActorRef};
 
 use super::{PendingCommand, SessionRegistration, SessionRules};
-use crate::ports::store::StoreError;
 use crate::runtime::inbox::Wake;
 use crate::runtime::supervisor::ActorResult;
 

@@ -2,10 +2,10 @@
 
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 
+use muster_store::StoreError;
 use prometheus_client::registry::Registry as MetricRegistry;
 
 use super::*;
-use crate::ports::store::StoreError;
 use crate::runtime::supervisor::Supervisor;
 
 /// What two nodes share: a counter under each number, with how often it changed.
@@ -94,7 +94,7 @@ impl SessionRules for Counting {
 }
 
 async fn node(shared: &Arc<Shared>, live_max: usize) -> Arc<SessionRouter<Counting>> {
-    let environment = Environment::frozen();
+    let environment = crate::runtime::frozen::environment();
     let metrics = Arc::new(Metrics::register(&mut MetricRegistry::default()));
     let sessions = SessionRouter::new(
         Counting(shared.clone()),

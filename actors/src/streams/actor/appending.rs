@@ -14,6 +14,7 @@
 
 use std::collections::{BTreeSet, HashMap};
 
+use muster_platform::group_commit::CommitUrgency;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, TaskId};
 use muster_protocol::base::json::Json;
@@ -23,6 +24,8 @@ use muster_protocol::streams::chunk::{Chunk, ChunkClaim, ChunkPart, NewChunk, Se
 use muster_protocol::streams::log::StreamLog;
 use muster_protocol::streams::part::{PartKind, StreamPart};
 use muster_protocol::tasks::record::TaskAction;
+use muster_store::StoreResult;
+use muster_store::types::{StepData, TaskSteps};
 use smol_str::SmolStr;
 
 use super::LoadedStream;
@@ -31,7 +34,6 @@ use super::io::StreamIo;
 use crate::context::Context;
 use crate::context::settings::Acknowledge;
 use crate::files::holding::hold_in_background;
-use crate::ports::store::{CommitUrgency, StepData, StoreResult, TaskSteps};
 use crate::streams::ack::{AckBatch, ChunkAck};
 use crate::streams::command::StreamCommand;
 

@@ -25,6 +25,7 @@ use muster_protocol::streams::generation::must_start_over;
 use muster_protocol::streams::log::LogRead;
 use muster_protocol::streams::replica::StreamReplica;
 use muster_protocol::wire::topic::task_stream_topic;
+use muster_store::StoreResult;
 use serde::Serialize;
 use tokio::sync::oneshot;
 
@@ -36,7 +37,6 @@ use crate::context::Context;
 use crate::egress::{
     EventBurst, HasSubscriberId, SubscriberId, SubscriberSet, WriteClass, WriteOutcome, batch,
 };
-use crate::ports::store::StoreResult;
 use crate::streams::command::StreamReadResult;
 use crate::streams::reader::{PendingStreamJoin, ReaderMode, StreamReader};
 

@@ -17,11 +17,11 @@ use muster_protocol::cluster::stream_ownership::{
     ForwardedRequest, OwnershipEffect, OwnershipEvent, StreamSituation,
 };
 use muster_protocol::streams::chunk::NewChunk;
+use muster_store::{StoreError, StoreResult};
 use tokio::sync::watch;
 
 use super::LoadedStream;
 use crate::context::Context;
-use crate::ports::store::{StoreError, StoreResult};
 use crate::runtime::inbox::Wake;
 use crate::streams::ack::ChunkAck;
 use crate::streams::command::{StreamCommand, TaskReply};

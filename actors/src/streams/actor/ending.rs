@@ -18,10 +18,11 @@ use muster_protocol::tasks::channel::TaskSide;
 use muster_protocol::tasks::channel::task_view::task_payload;
 use muster_protocol::tasks::record::{Task, TaskAction, TaskOutcome, TaskStatus};
 use muster_protocol::wire::topic::{agent_topic, event};
+use muster_store::StoreError;
+use muster_store::types::{FinishTask, ReassignTask};
 
 use super::LoadedStream;
 use super::effects::ReplyRecipient;
-use crate::ports::store::{FinishTask, ReassignTask, StoreError};
 use crate::streams::command::{StreamCommand, TaskReply};
 
 impl LoadedStream {

@@ -14,12 +14,12 @@ use muster_protocol::base::node_key::NodeKey;
 use muster_protocol::cluster::stream::StreamPeerMessage;
 use muster_protocol::streams::witness::StreamWitness;
 use muster_protocol::tasks::record::Task;
+use muster_store::{StoreError, StoreResult};
 use smol_str::SmolStr;
 use tokio::sync::oneshot;
 
 use crate::context::Context;
 use crate::egress::SubscriberId;
-use crate::ports::store::{StoreError, StoreResult};
 use crate::runtime::span;
 use crate::streams::StreamHandle;
 use crate::streams::ack::{StreamPeer, send_to_peer};

@@ -10,17 +10,19 @@
 //! readers. A panic in an inline pass is raised again in the actor, so that only the actor crashes.
 
 use std::any::Any;
+use std::cell::RefCell;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 
+use muster_platform::inline;
 use muster_protocol::cluster::stream_ownership::OwnershipEvent;
 use ractor::{Actor, ActorRef};
 
 use super::{LoadedStream, StreamArguments};
+use crate::egress::batch;
 use crate::runtime::inbox::{PushError, Wake};
-use crate::runtime::inline::{self, DeferredActor};
 use crate::runtime::span::Span;
 use crate::runtime::supervisor::ActorResult;
 use crate::streams::StreamHandle;
@@ -30,6 +32,19 @@ use crate::streams::registry::StreamRegistry;
 /// A stream with more readers than this is never processed inline. Writing to all its readers would
 /// delay the caller, which may be serving many other connections.
 const INLINE_READERS_MAX: usize = 16;
+
+thread_local! {
+    /// The streams whose passes run when this thread's inline scope ends.
+    static DEFERRED_STREAMS: RefCell<Vec<Arc<StreamHandle>>> = const { RefCell::new(Vec::new()) };
+}
+
+fn run_deferred_passes() {
+    batch::scope(|| {
+        for stream in DEFERRED_STREAMS.take() {
+            stream.run_inline();
+        }
+    });
+}
 
 /// A stream's state between passes.
 #[derive(Default)]
@@ -58,9 +73,9 @@ impl StreamHandle {
             return self.inbox.push(command);
         }
         // `push_and_claim` returns `true` if this thread is now responsible for processing the
-        // inbox. `defer` runs the pass when the inline scope ends.
+        // inbox.
         if self.inbox.push_and_claim(command)? {
-            inline::defer(self.clone());
+            self.defer_pass();
         }
         Ok(())
     }
@@ -97,13 +112,21 @@ impl StreamHandle {
         if !inline::is_open() {
             self.inbox.wake();
         } else if self.inbox.claim() {
-            inline::defer(self.clone());
+            self.defer_pass();
         }
     }
-}
 
-impl DeferredActor for StreamHandle {
-    fn run(self: Arc<Self>) {
+    /// Runs a pass when the open inline scope ends.
+    fn defer_pass(self: &Arc<Self>) {
+        DEFERRED_STREAMS.with_borrow_mut(|streams| {
+            if streams.is_empty() {
+                inline::defer(run_deferred_passes);
+            }
+            streams.push(self.clone());
+        });
+    }
+
+    fn run_inline(self: Arc<Self>) {
         // If another thread has the state, `hand_over` wakes the actor to process the commands
         // instead.
         let Some(mut parked) = self.parked.try_lock() else {

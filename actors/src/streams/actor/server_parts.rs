@@ -17,9 +17,9 @@
 
 use muster_protocol::cluster::stream_ownership::OwnershipEvent;
 use muster_protocol::streams::chunk::NewChunk;
+use muster_store::StoreResult;
 
 use super::LoadedStream;
-use crate::ports::store::StoreResult;
 use crate::streams::ack::ChunkAck;
 use crate::streams::command::StreamCommand;
 

@@ -9,10 +9,11 @@ use std::sync::atomic::Ordering;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::cluster::stream_ownership::{OwnershipEvent, WriteFailure};
 use muster_protocol::reports::analytics::AnalyticsEvent;
+use muster_store::StoreError;
+use muster_store::types::{AppendDone, StreamAppend};
 
 use super::LoadedStream;
 use super::io::StreamIo;
-use crate::ports::store::{AppendDone, StoreError, StreamAppend};
 use crate::runtime::inbox::Wake;
 use crate::streams::ack::{AckBatch, ChunkAck};
 use crate::streams::command::StreamCommand;

@@ -11,9 +11,9 @@ use muster_protocol::base::error_code::ErrorCode;
 use muster_protocol::cluster::stream_ownership::OwnershipEvent;
 use muster_protocol::streams::witness::StreamWitness;
 use muster_protocol::tasks::record::Task;
+use muster_store::{StoreError, StoreResult};
 
 use super::LoadedStream;
-use crate::ports::store::{StoreError, StoreResult};
 use crate::streams::losses::CheckedHead;
 
 impl LoadedStream {

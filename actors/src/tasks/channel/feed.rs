@@ -37,13 +37,14 @@ use muster_protocol::tasks::channel::task_view::task_payload;
 use muster_protocol::tasks::channel::{ChannelDirection, StreamTrailer, TaskSide};
 use muster_protocol::tasks::record::Task;
 use muster_protocol::wire::topic::event;
+use muster_store::StoreError;
+use muster_store::types::{ChannelState, ChunkRange, StoredChunk};
 use parking_lot::Mutex;
 use smol_str::SmolStr;
 
 use super::{TaskChannelsState, end_event, task_facts};
 use crate::egress::liveness::PeerLiveness;
 use crate::egress::{SubscriberHandle, WriteClass};
-use crate::ports::store::{ChannelState, ChunkRange, StoreError, StoredChunk};
 use crate::runtime::span;
 
 /// The maximum number of events that are buffered during a catch-up. Beyond this, the subscription

@@ -25,6 +25,8 @@ mod writer;
 use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, Weak};
 
+use muster_platform::group_commit::{WriteQueue, WriteWeight};
+use muster_platform::reply::Reply;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, TaskId};
 use muster_protocol::base::json::Json;
@@ -41,6 +43,8 @@ use muster_protocol::tasks::record::progress::{Checkpoint, TaskProgress};
 use muster_protocol::tasks::record::{Task, TaskStatus, TaskView};
 use muster_protocol::wire::phoenix::Ref;
 use muster_protocol::wire::topic::{event, subtopic, task_channel_topic};
+use muster_store::StoreError;
+use muster_store::types::{ChunkRange, CloseStream, QuotaOwner, ROW_BYTES};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Semaphore;
@@ -50,11 +54,7 @@ use self::writer::ChannelWrite;
 use crate::context::Context;
 use crate::egress::liveness::PeerLiveness;
 use crate::egress::{SubscriberHandle, SubscriberId, WriteClass};
-use crate::ports::store::storage::{QuotaOwner, ROW_BYTES};
-use crate::ports::store::{ChunkRange, CloseStream, StoreError};
 use crate::pubsub::{PubSub, Subscription};
-use crate::runtime::group_commit::{WriteQueue, WriteWeight};
-use crate::runtime::reply::Reply;
 use crate::runtime::span;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -477,8 +477,9 @@ impl TaskChannels {
             .add(joined.quota_owner, ROW_BYTES + chunk.bytes.len());
 
         let digest = Checksum::hash_of(&chunk.bytes);
-        let reply =
-            Reply::to_push(subscriber.clone(), reference.clone(), Json::clone).with_permit(permit);
+        let reply = subscriber
+            .reply_later(reference, Json::clone)
+            .with_permit(permit);
         let put = Box::new(PutChunk {
             task,
             direction,

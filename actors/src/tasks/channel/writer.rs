@@ -7,6 +7,9 @@
 
 use std::sync::Arc;
 
+use muster_platform::group_commit;
+use muster_platform::group_commit::{BatchCommitter, BatchLimits, WriteQueue};
+use muster_platform::reply::Reply;
 use muster_protocol::base::json::Json;
 use muster_protocol::tasks::channel::batch::PutChunk;
 use muster_protocol::tasks::channel::{AcceptedChunk, StreamBounds};
@@ -14,8 +17,6 @@ use serde::Serialize;
 
 use super::{ChannelAudience, ChannelEvent, publish_event};
 use crate::context::Context;
-use crate::runtime::group_commit::{self, BatchCommitter, BatchLimits, WriteQueue};
-use crate::runtime::reply::Reply;
 
 /// The size limits of one transaction. The queue needs no limit of its own, because each waiting
 /// chunk holds a semaphore permit.
@@ -37,7 +38,7 @@ pub(super) fn start(context: &Arc<Context>) -> WriteQueue<ChannelWrite> {
             context: context.clone(),
         },
         BOUNDS,
-        &context.metrics,
+        &context.metrics.crashes,
     )
 }
 

@@ -32,13 +32,13 @@ use muster_protocol::wire::topic::event::{
     TASK_CREATED, TASK_EVENTS_OMITTED, TASK_OFFERED, TASK_REVOKED,
 };
 use muster_protocol::wire::websocket::CloseCode;
+use muster_store::{StoreError, StoreResult};
 use parking_lot::Mutex;
 
 use super::{MissedNotifications, TaskNotifications, payload};
 use crate::agents::invitations::{INVITATIONS_MAX, InvitationTracker};
 use crate::egress::liveness::PeerLiveness;
 use crate::egress::{SubscriberHandle, WriteClass, WriteOutcome};
-use crate::ports::store::{StoreError, StoreResult};
 use crate::pubsub::{Subscription, TopicListener};
 use crate::runtime::span;
 

@@ -6,7 +6,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use muster_actors::runtime::failure_log::FailureLog;
+use muster_platform::failure_log::FailureLog;
 use muster_platform::net::canonical_address;
 use muster_protocol::base::backoff::Backoff;
 use muster_protocol::base::node_key::NodeKey;

@@ -20,7 +20,7 @@ use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use muster_actors::ports::cluster::ClusterEvent;
-use muster_actors::runtime::inline;
+use muster_platform::inline;
 use muster_protocol::base::node_key::NodeKey;
 use muster_protocol::cluster::NodeMessage;
 use muster_protocol::cluster::frame::{NodeFrame, NodeFrameHeader};

@@ -13,7 +13,6 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use muster_actors::runtime;
 use muster_platform::error::ConfigError;
 use muster_platform::reloading::Reloading;
 use muster_platform::tls;
@@ -154,7 +153,10 @@ impl RedisServer {
                 .set_push_sender(push_handler);
             let opened = MultiplexedConnection::new_with_config(&self.info, io, config).await;
             let (commands, driver) = opened.map_err(|error| self.describe_error(&error))?;
-            Ok::<_, String>((commands, AbortOnDropHandle::new(runtime::spawn(driver))))
+            Ok::<_, String>((
+                commands,
+                AbortOnDropHandle::new(muster_platform::spawn(driver)),
+            ))
         };
         let (mut commands, driver) = tokio::time::timeout(CONNECT_TIMEOUT, Box::pin(connecting))
             .await

@@ -28,7 +28,7 @@ use aws_lc_rs::aead::{
     Aad, CHACHA20_POLY1305, LessSafeKey, MAX_TAG_LEN, NONCE_LEN, Nonce, UnboundKey,
 };
 use aws_lc_rs::hkdf::{HKDF_SHA256, Salt};
-use muster_actors::runtime::cache::Cache;
+use muster_platform::cache::Cache;
 
 /// The format version, which is an envelope's first byte.
 const FORMAT_VERSION: u8 = 1;

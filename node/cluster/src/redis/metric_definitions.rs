@@ -1,7 +1,7 @@
 //! The names, units, labels and help texts of the metrics about the Redis transport.
 
-use muster_actors::metric_definitions::{Label, histogram};
-use muster_actors::metrics;
+use muster_platform::metrics;
+use muster_platform::metrics::{Label, histogram};
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;

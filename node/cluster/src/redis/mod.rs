@@ -30,9 +30,9 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use muster_actors::ports::environment::Environment;
-use muster_actors::runtime::failure_log::FailureLog;
+use muster_platform::environment::Environment;
 use muster_platform::error::RunError;
+use muster_platform::failure_log::FailureLog;
 use muster_protocol::base::backoff::Backoff;
 use muster_protocol::base::node_key::NodeKey;
 use muster_protocol::cluster::frame::{FRAME_OVERHEAD_BYTES_MAX, ITEM_OVERHEAD_BYTES};

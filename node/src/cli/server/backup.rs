@@ -6,10 +6,8 @@
 use std::fs::File;
 use std::path::Path;
 
-use muster_actors::ports::store::Store;
-use muster_actors::ports::store::restores::RestoreStore;
 use muster_platform::error::RunError;
-use muster_store::SqlStore;
+use muster_store::Store;
 use muster_store::sqlite::folder::{ANALYTICS_FILE, STORE_FILE};
 use muster_store::sqlite::{backup, inspect};
 
@@ -136,9 +134,9 @@ pub(crate) async fn mark_restored(config: &Config) -> Result<(), RunError> {
     let store = &config.store;
     let limits = &config.limits;
     let sql_store = match store.postgres() {
-        Some(settings) => Box::pin(SqlStore::postgres_with(&settings, limits)).await,
+        Some(settings) => Box::pin(Store::postgres_with(&settings, limits)).await,
         None if store.data_dir.join(STORE_FILE).exists() => {
-            SqlStore::embedded_with(&store.data_dir, limits, store.allow_readable_files)
+            Store::embedded_with(&store.data_dir, limits, store.allow_readable_files)
         }
         None => {
             let folder = store.data_dir.display();
@@ -168,7 +166,7 @@ pub(crate) async fn mark_moved(config: &Config) -> Result<(), RunError> {
         "store.url is not set. Set MUSTER_STORE_URL to the database's new URL. The folder of an embedded \
          store can be moved without this command.",
     )?;
-    let sql_store = Box::pin(SqlStore::postgres_with(&settings, &config.limits))
+    let sql_store = Box::pin(Store::postgres_with(&settings, &config.limits))
         .await
         .map_err(backup::error_message)?;
 

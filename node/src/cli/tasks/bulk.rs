@@ -5,7 +5,7 @@ use std::io::IsTerminal;
 
 use clap::{Args, Subcommand};
 use http::Method;
-use muster_actors::ports::store::COUNTED_MAX;
+use muster_store::types::COUNTED_MAX;
 use serde_json::{Map, Value, json};
 
 use crate::cli::admin::lists::TaskFilterArguments;

@@ -3,12 +3,12 @@
 //! An agent (the account of a program) has a long-lived key, which it can exchange for a
 //! short-lived session token. A credential's `scopes` are its permissions.
 
-use muster_actors::ports::store::StoreError;
 use muster_protocol::agents::account::{CredentialKind, CredentialOwner, Secret};
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{CredentialId, WebhookId};
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::limit;
+use muster_store::StoreError;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 

@@ -5,12 +5,10 @@
 //! person on whose behalf that agent submits tasks.
 
 use muster_actors::erasure::{ErasureRemainders, ErasureReport};
-use muster_actors::ports::store::erasure::{
-    ErasureSubject, LISTED_RECORDS_MAX, LISTED_SELLERS_MAX,
-};
 use muster_protocol::base::ids::{AgentId, AppId, TaskId, UserId};
 use muster_protocol::conversations::conversation::ConversationOwner;
 use muster_protocol::tasks::record::tags;
+use muster_store::types::{ErasureSubject, LISTED_RECORDS_MAX, LISTED_SELLERS_MAX};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use utoipa::{IntoParams, ToSchema};

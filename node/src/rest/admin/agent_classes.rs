@@ -1,11 +1,11 @@
 //! The operator's endpoints for the classes of hosted agents. A hosted agent is a long-lived
 //! object, such as a chat room. Its class is implemented by host processes that connect to Muster.
 
-use muster_actors::ports::store::AgentClass;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::UserId;
 use muster_protocol::hosted::frame::Access;
 use muster_protocol::hosted::names;
+use muster_store::types::AgentClass;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 

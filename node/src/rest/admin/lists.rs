@@ -8,7 +8,6 @@
 //! filtered by properties of tasks, such as `tags` and `error_type`. The code calls this group of
 //! filters the *selection*, and those lists have the flag `by_selection`.
 
-use muster_actors::ports::store::{PageRequest, ResultPage};
 use muster_protocol::admin::live::{AlertRow, ChannelRow, ConnectionRow, NodeRow};
 use muster_protocol::admin::schedule::ScheduleRow;
 use muster_protocol::admin::stored::{
@@ -23,6 +22,7 @@ use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::json::Json;
 use muster_protocol::rules::rule::RuleView;
 use muster_protocol::tasks::selection::{CommonTaskFilters, RawTaskFilters};
+use muster_store::types::{PageRequest, ResultPage};
 use serde::{Deserialize, Serialize};
 use utoipa::openapi::path::{Parameter, ParameterBuilder, ParameterIn};
 use utoipa::openapi::{ObjectBuilder, Required, Type};

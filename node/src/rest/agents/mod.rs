@@ -14,8 +14,6 @@ pub mod analytics;
 pub mod blocks;
 pub mod discovery;
 
-use muster_actors::ports::store::StoreError;
-use muster_actors::ports::store::storage::RECORD_BYTES;
 use muster_protocol::agents::account::{CredentialKind, CredentialOwner, Scope, Scopes};
 use muster_protocol::agents::agent::{
     Agent, AgentRegistration, AgentStatus, PricingModel, check_capabilities, merge_metadata,
@@ -31,6 +29,8 @@ use muster_protocol::base::json::Json;
 use muster_protocol::limit;
 use muster_protocol::limits::{Limit, Limits};
 use muster_protocol::signing::{PublicKey, public_key_statement};
+use muster_store::StoreError;
+use muster_store::types::RECORD_BYTES;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 

@@ -15,7 +15,6 @@ use futures_util::future::BoxFuture;
 use http::header::CONTENT_TYPE;
 use http::request::Parts;
 use http::{HeaderMap, HeaderValue, Method, Request, Uri};
-use muster_actors::ports::store::PageRequest;
 use muster_protocol::agents::account::{Principal, Scope};
 use muster_protocol::agents::agent::Agent;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
@@ -24,6 +23,7 @@ use muster_protocol::base::json::is_nested_deeper_than;
 use muster_protocol::base::unknown_fields::{fields, parse_checked, parse_checked_beside};
 use muster_protocol::limit;
 use muster_protocol::tasks::record::payment::RequestHash;
+use muster_store::types::PageRequest;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 

@@ -31,13 +31,13 @@ use bytes::Bytes;
 use http::header::{CONTENT_TYPE, HeaderValue};
 use http::{Method, Request, Response, StatusCode};
 use http_body_util::BodyExt;
-use muster_actors::ports::store::KeyedRequest;
 use muster_protocol::agents::account::{CredentialOwner, Principal, Scope};
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::idempotency::{ERASED_BODY, Hash, KeyDecision, StoredResponse, hash};
 use muster_protocol::base::ids::CredentialId;
 use muster_protocol::base::referenced_records::ReferencedRecords;
 use muster_protocol::limits::Tenant;
+use muster_store::types::KeyedRequest;
 
 use super::endings::{ExemptEnding, is_first_ending};
 use super::extract::{IdempotencyKeyHash, requested_agent_header};

@@ -21,8 +21,6 @@ use http::header::HeaderMap;
 use muster_actors::conversations::HistoryPageParams;
 use muster_actors::conversations::listing::ListRequest;
 use muster_actors::erasure::log_remaining_copies;
-use muster_actors::ports::store::erasure::IdentifyingRecord;
-use muster_actors::ports::store::{PageRequest, ResultPage};
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{ConversationId, TaskId};
 use muster_protocol::base::json::Json;
@@ -33,6 +31,7 @@ use muster_protocol::conversations::request::{ConversationPatch, ConversationSto
 use muster_protocol::conversations::view::{ConversationView, TurnView};
 use muster_protocol::conversations::window::HistoryWindow;
 use muster_protocol::wire::event_stream::{ResumeCursor, write_event, write_retry};
+use muster_store::types::{IdentifyingRecord, PageRequest, ResultPage};
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 

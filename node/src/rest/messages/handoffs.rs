@@ -4,7 +4,7 @@
 //! *Escrow* is the sender's money that is set aside to pay for the task. To *settle* a message is
 //! to acknowledge or reject it.
 
-use muster_actors::runtime::reply::Reply;
+use muster_platform::reply::Reply;
 use muster_protocol::agents::account::Scope;
 use muster_protocol::base::error_code::ErrorCode;
 use muster_protocol::base::ids::MessageId;

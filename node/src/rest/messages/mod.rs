@@ -10,8 +10,7 @@ pub mod teams;
 
 use http::HeaderMap;
 use muster_actors::messages::status_payload;
-use muster_actors::ports::store::{MessageFilter, MessageParty};
-use muster_actors::runtime::reply::Reply;
+use muster_platform::reply::Reply;
 use muster_protocol::base::error_code::ErrorCode;
 use muster_protocol::base::ids::{AgentId, MessageId};
 use muster_protocol::base::json::Json;
@@ -22,6 +21,7 @@ use muster_protocol::messages::message::{
     MessageReceipt, MessageRequest, MessageStatus, MessageVerdict, MessageView, SettledMessage,
     StatusView,
 };
+use muster_store::types::{MessageFilter, MessageParty};
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 

@@ -14,7 +14,6 @@
 
 use http::HeaderMap;
 use muster_actors::money::ledger::{AdjustmentDirection, MovementRequest, PostedEntry};
-use muster_actors::ports::store::StoreError;
 use muster_protocol::base::amount::Amount;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, LedgerEntryId, TaskId, UserId};
@@ -22,6 +21,7 @@ use muster_protocol::base::time::Timestamp;
 use muster_protocol::money::ledger::{
     Balance, Delta, LedgerAccount, LedgerAudit, LedgerEntry, LedgerEntryKind, LedgerTotals,
 };
+use muster_store::StoreError;
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 

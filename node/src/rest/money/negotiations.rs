@@ -5,7 +5,6 @@
 //! The two *parties* are the `client`, which wants to buy work, and the `provider`, which sells it.
 //! "The channel" is the negotiation's WebSocket topic.
 
-use muster_actors::ports::store::NegotiationFilter;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, AgreementId, NegotiationId};
 use muster_protocol::base::json::Json;
@@ -17,6 +16,7 @@ use muster_protocol::money::negotiation::request::{
 use muster_protocol::money::negotiation::{
     Negotiation, NegotiationCommand, NegotiationStatus, NegotiationView,
 };
+use muster_store::types::NegotiationFilter;
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 

@@ -7,9 +7,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use muster_actors::ports::store::StoreResult;
-use muster_actors::runtime;
-use muster_actors::runtime::failure_log::FailureLog;
+use muster_platform::failure_log::FailureLog;
+use muster_store::StoreResult;
 
 use crate::app::App;
 
@@ -25,7 +24,7 @@ static FAILURES: FailureLog = FailureLog::new("metrics of the store");
 
 pub async fn refresh(app: &Arc<App>) {
     let app = app.clone();
-    let refresh_task = runtime::spawn(async move {
+    let refresh_task = muster_platform::spawn(async move {
         let gauges = &app.metrics.backlog;
         let started_ms = app.core.environment.monotonic_ms();
         // Skip the refresh if another one is running, or if the last one was too recent.

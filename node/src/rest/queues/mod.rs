@@ -12,7 +12,6 @@
 use std::sync::Arc;
 
 use axum::Extension;
-use muster_actors::ports::store::PageRequest;
 use muster_actors::tasks::access::TaskInspector;
 use muster_protocol::agents::account::CredentialOwner;
 use muster_protocol::agents::audience::Viewer;
@@ -28,6 +27,7 @@ use muster_protocol::tasks::lifecycle::event::{JobEvent, WorkerIdentity};
 use muster_protocol::tasks::lifecycle::job::{Assignment, Job};
 use muster_protocol::tasks::record::TaskView;
 use muster_protocol::tasks::steps::retry::RetryRequest;
+use muster_store::types::PageRequest;
 use serde::Serialize;
 use tokio_util::sync::CancellationToken;
 use utoipa::ToSchema;

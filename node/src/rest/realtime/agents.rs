@@ -7,13 +7,13 @@
 
 use std::net::IpAddr;
 
-use muster_actors::ports::store::StoreError;
 use muster_protocol::agents::account::{Scope, Secret};
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::json::Json;
 use muster_protocol::realtime::app::RealtimeApp as BoundApp;
 use muster_protocol::realtime::bridge::peer_of;
 use muster_protocol::realtime::grant::Grant;
+use muster_store::StoreError;
 use serde::Serialize;
 
 use crate::app::App;

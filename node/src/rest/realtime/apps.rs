@@ -5,7 +5,6 @@
 //! agent (the account of a program) is *bound* to an app if the app lists it in `agents`, which
 //! lets the agent connect as a peer. End users are the people who use the product.
 
-use muster_actors::ports::store::{ResultPage, StoreError};
 use muster_protocol::agents::account::check_name;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, AppId, AppKeyId, UserId};
@@ -18,6 +17,8 @@ use muster_protocol::realtime::app::{
     ORIGINS_MAX, PATTERNS_MAX, RealtimeApp,
 };
 use muster_protocol::wire::phoenix::handshake::OriginPattern;
+use muster_store::StoreError;
+use muster_store::types::ResultPage;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 

@@ -12,7 +12,6 @@ use axum::extract::{FromRequestParts, Path};
 use http::request::Parts;
 use http::uri::PathAndQuery;
 use http::{HeaderMap, Uri};
-use muster_actors::ports::store::StoreResult;
 use muster_actors::realtime::keys::KeyWithApp;
 use muster_protocol::agents::account::Scope;
 use muster_protocol::base::ids::AppId;
@@ -27,6 +26,7 @@ use muster_protocol::realtime::bridge::{agent_of, topic_of};
 use muster_protocol::realtime::grant::Grant;
 use muster_protocol::realtime::names::{check_channel, check_peer};
 use muster_protocol::realtime::problem::Problem;
+use muster_store::StoreResult;
 use serde::de::DeserializeOwned;
 use subtle::ConstantTimeEq;
 

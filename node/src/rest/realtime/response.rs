@@ -5,10 +5,10 @@ use axum::body::Body;
 use axum::response::IntoResponse;
 use http::header::{CONTENT_TYPE, HeaderValue, RETRY_AFTER};
 use http::{Response, StatusCode};
-use muster_actors::ports::store::StoreError;
 use muster_protocol::base::error_code::Refusal;
 use muster_protocol::base::json::Json;
 use muster_protocol::realtime::problem::Problem;
+use muster_store::StoreError;
 use serde::Serialize;
 
 use crate::http::api_response::ApiRejection;

@@ -3,11 +3,11 @@
 //!
 //! A tag is a label on a task, such as `org=acme`. The operator is the person who runs the server.
 
-use muster_actors::ports::store::PageRequest;
 use muster_protocol::agents::account::Scope;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::UserId;
 use muster_protocol::rules::rule::{Rule, RuleView};
+use muster_store::types::PageRequest;
 use serde::Deserialize;
 use utoipa::IntoParams;
 

@@ -11,12 +11,13 @@ use std::sync::Arc;
 
 use axum::extract::FromRequestParts;
 use http::request::Parts;
-use muster_actors::ports::store::{StoreError, StreamTicket};
 use muster_protocol::agents::account::{CredentialOwner, Principal, Scope, Secret};
 use muster_protocol::agents::agent::Agent;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, TaskId};
 use muster_protocol::limits::Tenant;
+use muster_store::StoreError;
+use muster_store::types::StreamTicket;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 

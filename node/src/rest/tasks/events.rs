@@ -10,7 +10,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use bytes::Bytes;
 use http::{HeaderMap, Uri};
 use muster_actors::files::holding::party_of;
-use muster_actors::ports::store::{EventFilter, EventRecipients};
 use muster_actors::tasks::access::{TaskInspector, TaskRequester};
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::json::Json;
@@ -18,6 +17,7 @@ use muster_protocol::tasks::events::event::{
     CallbackRequest, CallbackUrlRequest, EventRequest, NewEvent, NotifyRequest,
 };
 use muster_protocol::tasks::events::view::{EventReceipt, NotifyResult, TaskEvent};
+use muster_store::types::{EventFilter, EventRecipients};
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 

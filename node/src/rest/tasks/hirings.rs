@@ -4,7 +4,6 @@
 //! The hirer has the role `Client`, and the hired agent has the role `Provider`. Together with
 //! their owners, they are the hiring's *parties*. A *DID* is an agent's unique public name.
 
-use muster_actors::ports::store::{HiringFilter, StoreError};
 use muster_actors::tasks::access::TaskRequester;
 use muster_protocol::agents::agent::Agent;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
@@ -13,6 +12,8 @@ use muster_protocol::base::json::Json;
 use muster_protocol::tasks::finish_requests::{CancelRequest, HiringFailure};
 use muster_protocol::tasks::hiring::{HireRequest, Hiring, HiringStatus, HiringView};
 use muster_protocol::tasks::record::{TaskMessage, TaskOutcome, TaskView};
+use muster_store::StoreError;
+use muster_store::types::HiringFilter;
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
@@ -69,7 +70,7 @@ async fn hiring_client(
         };
     }
 
-    let page = muster_actors::ports::store::PageRequest {
+    let page = muster_store::types::PageRequest {
         limit: 2,
         after: None,
     };

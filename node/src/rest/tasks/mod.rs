@@ -17,7 +17,7 @@ pub mod questions;
 pub mod steps;
 
 use http::header::HeaderMap;
-use muster_actors::ports::store::TaskFilter;
+pub use muster_actors::tasks::access::TaskRole;
 use muster_actors::tasks::access::{TaskInspector, TaskRequester};
 use muster_actors::tasks::factory::CreatedTask;
 use muster_protocol::agents::audience::Viewer;
@@ -39,6 +39,7 @@ use muster_protocol::tasks::record::{
     Task, TaskMessage, TaskReader, TaskRequest, TaskStatus, TaskView, TimelineEntry,
 };
 use muster_protocol::tasks::selection::RawTaskFilters;
+use muster_store::types::TaskFilter;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use utoipa::{IntoParams, ToSchema};
@@ -51,8 +52,6 @@ use super::common::views::{Envelope, ErrorResponses};
 use crate::app::App;
 use crate::auth::Caller;
 use crate::http::api_response::{ApiRejection, ApiResponse, ApiResult};
-
-pub use muster_actors::tasks::access::TaskRole;
 
 /// Returns the task and the caller's roles in it. Fails with `not_found` if the caller has no role.
 pub async fn visible_task(

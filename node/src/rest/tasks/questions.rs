@@ -3,12 +3,12 @@
 
 use std::cmp::Reverse;
 
-use muster_actors::ports::store::{ResultPage, TaskFilter};
 use muster_protocol::base::json::Json;
 use muster_protocol::tasks::record::Task;
 use muster_protocol::tasks::record::questions::Respondent;
 use muster_protocol::tasks::selection::RawTaskFilters;
 use muster_protocol::tasks::staff_questions::StaffQuestion;
+use muster_store::types::{ResultPage, TaskFilter};
 use serde::Deserialize;
 use utoipa::IntoParams;
 

@@ -6,7 +6,6 @@
 //! `TaskInspector` says who is looking, which decides whether results and log lines are shown. An
 //! *assignment* is the JSON that a worker needs to run a task.
 
-use muster_actors::ports::store::{ResultPage, StepSelection};
 use muster_actors::tasks::access::{TaskInspector, TaskRequester};
 use muster_protocol::base::error_code::ErrorCode;
 use muster_protocol::base::ids::TaskId;
@@ -17,6 +16,7 @@ use muster_protocol::tasks::lifecycle::job::Assignment;
 use muster_protocol::tasks::record::{NOBODY, Task};
 use muster_protocol::tasks::steps::children::{ChildrenRequest, CreatedChild, QueuedChildren};
 use muster_protocol::tasks::steps::view::{StepDetail, StepView};
+use muster_store::types::{ResultPage, StepSelection};
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 

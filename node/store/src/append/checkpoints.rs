@@ -4,7 +4,6 @@
 
 use std::collections::HashMap;
 
-use muster_actors::ports::store::StreamAppend;
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::streams::chunk::NewCheckpoint;
@@ -14,6 +13,7 @@ use serde::Deserialize;
 use super::steps;
 use crate::damage::Damage;
 use crate::sql::{Dialect, Row, Sql, SqlFailure, Value, values};
+use crate::types::StreamAppend;
 
 pub async fn save(
     sql: &Sql<'_>,

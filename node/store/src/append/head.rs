@@ -1,7 +1,7 @@
 //! The position at which a stored stream ends. New chunks are accepted only if they continue from
 //! this position.
 
-use muster_actors::ports::store::StreamAppend;
+use crate::types::StreamAppend;
 
 /// The end of a task's stream, and the epoch of the stream's owner.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

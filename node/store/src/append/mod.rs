@@ -7,14 +7,15 @@ pub(crate) mod steps;
 use std::collections::HashMap;
 
 use futures_util::future::BoxFuture;
-use muster_actors::ports::store::{StoreError, StreamAppend};
-use muster_actors::runtime::group_commit::WriteWeight;
-use muster_actors::runtime::reply::Reply;
+use muster_platform::group_commit::WriteWeight;
+use muster_platform::reply::Reply;
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::tasks::record::TaskStatus;
 
+use crate::StoreError;
 use crate::sql::{Sql, SqlFailure};
+use crate::types::StreamAppend;
 
 /// A function that moves tasks to `in_progress`, in the transaction that stores their first chunk.
 /// It returns the status of each task that cannot start.

@@ -5,13 +5,13 @@
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
-use muster_actors::ports::store::TaskSteps;
 use muster_protocol::base::idempotency::derive_id;
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::step_records::record::StepRecord;
 
 use crate::sql::pages::placeholders;
 use crate::sql::{Sql, SqlFailure, Value, values};
+use crate::types::TaskSteps;
 
 /// The columns that summarize a step record. Every read of a record includes them. `revision`
 /// increases with each change of the record. `began` and `end_order` say when the step started and

@@ -6,7 +6,7 @@ use muster_protocol::limits::Limits;
 use muster_test_postgres::Server;
 
 use super::*;
-use crate::SqlStore;
+use crate::Store;
 use crate::sql::sqlite::SqliteConnection;
 use crate::sql::{Sql, ready, transaction};
 
@@ -64,7 +64,7 @@ async fn every_table_is_in_the_catalog_with_the_same_columns_in_both_databases()
     );
 
     let server = Server::start_without_fsync();
-    let store = SqlStore::postgres(&server.database("catalog"), None, &Limits::default())
+    let store = Store::postgres(&server.database("catalog"), None, &Limits::default())
         .await
         .unwrap();
     let listed = |query| {

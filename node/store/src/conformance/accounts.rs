@@ -2,7 +2,6 @@
 
 use std::collections::{HashMap, HashSet};
 
-use muster_actors::ports::store::{PageRequest, Store, StoreError, StoreResult};
 use muster_protocol::agents::account::{
     CredentialKind, CredentialOwner, SecretHash, StoredCredential,
 };
@@ -13,12 +12,14 @@ use muster_protocol::base::ids::CredentialId;
 use muster_protocol::signing::PublicKey;
 
 use super::{add_agent, agent, at, credential, entropy, hash, user};
+use crate::types::PageRequest;
+use crate::{Store, StoreError, StoreResult};
 
-async fn credential_by_hash(store: &dyn Store, hash: SecretHash) -> StoreResult<StoredCredential> {
+async fn credential_by_hash(store: &Store, hash: SecretHash) -> StoreResult<StoredCredential> {
     Ok(store.caller_by_hash(hash).await?.0)
 }
 
-pub async fn operator_hash_is_kept(store: &dyn Store) {
+pub async fn operator_hash_is_kept(store: &Store) {
     assert_eq!(store.operator_hash(hash(1)).await, Ok(hash(1)));
     assert_eq!(
         store.operator_hash(hash(2)).await,
@@ -28,7 +29,7 @@ pub async fn operator_hash_is_kept(store: &dyn Store) {
     assert_eq!(store.check(at(0)).await, Ok(()));
 }
 
-pub async fn users_are_paged(store: &dyn Store) {
+pub async fn users_are_paged(store: &Store) {
     for n in 1..=5 {
         store.create_user(user(n)).await.unwrap();
     }
@@ -62,7 +63,7 @@ pub async fn users_are_paged(store: &dyn Store) {
     assert_eq!((second.items, second.next), (vec![user(2), user(1)], None));
 }
 
-pub async fn credentials_are_found_by_hash_and_end(store: &dyn Store) {
+pub async fn credentials_are_found_by_hash_and_end(store: &Store) {
     store.create_user(user(1)).await.unwrap();
     let owner = CredentialOwner::User(user(1).id);
     let mut token = credential(1, CredentialKind::UserToken, owner);
@@ -113,7 +114,7 @@ pub async fn credentials_are_found_by_hash_and_end(store: &dyn Store) {
     );
 }
 
-pub async fn what_was_revoked_is_found_by_time(store: &dyn Store) {
+pub async fn what_was_revoked_is_found_by_time(store: &Store) {
     let agent = add_agent(store, 1, None).await;
     let owner = CredentialOwner::Agent(agent.id);
     let keys: Vec<_> = (2..=5)
@@ -185,7 +186,7 @@ pub async fn what_was_revoked_is_found_by_time(store: &dyn Store) {
     assert_eq!(found, all);
 }
 
-pub async fn live_credentials_are_bounded(store: &dyn Store) {
+pub async fn live_credentials_are_bounded(store: &Store) {
     store.create_user(user(1)).await.unwrap();
     let owner = CredentialOwner::User(user(1).id);
     for n in 1..=2 {
@@ -213,7 +214,7 @@ pub async fn live_credentials_are_bounded(store: &dyn Store) {
     );
 }
 
-pub async fn sessions_make_room_for_each_other(store: &dyn Store) {
+pub async fn sessions_make_room_for_each_other(store: &Store) {
     let agent = add_agent(store, 1, None).await;
     let owner = CredentialOwner::Agent(agent.id);
     let session = |n| credential(n, CredentialKind::Session, owner);
@@ -256,7 +257,7 @@ pub async fn sessions_make_room_for_each_other(store: &dyn Store) {
     assert!(credential_by_hash(store, hash(3)).await.is_ok());
 }
 
-pub async fn rotation_and_revocation_take_sessions_along(store: &dyn Store) {
+pub async fn rotation_and_revocation_take_sessions_along(store: &Store) {
     let agent = add_agent(store, 1, None).await;
     let owner = CredentialOwner::Agent(agent.id);
     let key = credential(1, CredentialKind::AgentKey, owner);
@@ -350,7 +351,7 @@ pub async fn rotation_and_revocation_take_sessions_along(store: &dyn Store) {
     );
 }
 
-pub async fn agents_are_created_once(store: &dyn Store) {
+pub async fn agents_are_created_once(store: &Store) {
     store.create_user(user(1)).await.unwrap();
     let owner = user(1).id;
     let one = add_agent(store, 1, Some(owner)).await;
@@ -406,7 +407,7 @@ pub async fn agents_are_created_once(store: &dyn Store) {
     assert_eq!((page.items, page.total), (vec![one], 1));
 }
 
-pub async fn agents_change_by_compare_and_set(store: &dyn Store) {
+pub async fn agents_change_by_compare_and_set(store: &Store) {
     let read = add_agent(store, 1, None).await;
     let key = PublicKey::parse("iojj3XQJ8ZX9UtstPLpdcspnCb8dlBIb83SIAbQPb1w=").unwrap();
     let new = Agent {
@@ -527,7 +528,7 @@ pub async fn agents_change_by_compare_and_set(store: &dyn Store) {
     );
 }
 
-pub async fn agents_are_claimed_once(store: &dyn Store) {
+pub async fn agents_are_claimed_once(store: &Store) {
     for n in 1..=2 {
         store.create_user(user(n)).await.unwrap();
     }
@@ -547,7 +548,7 @@ pub async fn agents_are_claimed_once(store: &dyn Store) {
     assert_eq!(store.agent(free.id).await.unwrap().owner, Some(user(1).id));
 }
 
-pub async fn agents_are_found_in_order(store: &dyn Store) {
+pub async fn agents_are_found_in_order(store: &Store) {
     let mut agents = Vec::new();
     for n in [3, 1, 2, 4] {
         agents.push(add_agent(store, n, None).await);
@@ -619,7 +620,7 @@ pub async fn agents_are_found_in_order(store: &dyn Store) {
     assert_eq!(capabilities, [("code".to_owned(), 4), ("c1".to_owned(), 1)]);
 }
 
-pub async fn capabilities_have_no_letter_case(store: &dyn Store) {
+pub async fn capabilities_have_no_letter_case(store: &Store) {
     for (n, capability) in (1..).zip(["Code", "code", "Übersetzen"]) {
         let able = Agent {
             capabilities: vec![capability.into()],
@@ -668,7 +669,7 @@ pub async fn capabilities_have_no_letter_case(store: &dyn Store) {
     );
 }
 
-pub async fn several_spellings_take_one_place_in_a_search(store: &dyn Store) {
+pub async fn several_spellings_take_one_place_in_a_search(store: &Store) {
     for n in 1..=3 {
         let able = Agent {
             capabilities: vec!["code".into(), "Code".into()],
@@ -692,7 +693,7 @@ pub async fn several_spellings_take_one_place_in_a_search(store: &dyn Store) {
     }
 }
 
-pub async fn names_sort_by_their_bytes(store: &dyn Store) {
+pub async fn names_sort_by_their_bytes(store: &Store) {
     for (n, name) in (1..).zip(["b", "B", "é", "a b", "ab", "Z", "_", "😀"]) {
         let named = Agent {
             name: name.into(),
@@ -735,7 +736,7 @@ pub async fn names_sort_by_their_bytes(store: &dyn Store) {
     );
 }
 
-pub async fn blocks_work_both_ways_and_end(store: &dyn Store) {
+pub async fn blocks_work_both_ways_and_end(store: &Store) {
     let one = add_agent(store, 1, None).await.id;
     let two = add_agent(store, 2, None).await.id;
     store.block(one, two, Some(at(100)), 10).await.unwrap();

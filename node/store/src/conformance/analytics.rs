@@ -1,16 +1,15 @@
 //! Analytics counters add up in every interval and across writers.
 
-use muster_actors::ports::store::AnalyticsStore;
-use muster_actors::ports::store::analytics::{
-    AnalyticsEntry, AnalyticsQuery, CAPABILITIES_MAX, OTHER_CAPABILITY,
-};
 use muster_protocol::base::ids::AgentId;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::limits::Limits;
 use muster_protocol::reports::analytics::{AnalyticsInterval, Figures, global_totals_id};
 use muster_test_postgres::Server;
 
-use crate::{SqlAnalytics, SqlStore};
+use crate::types::{
+    AnalyticsEntry, AnalyticsQuery, AnalyticsStore, CAPABILITIES_MAX, OTHER_CAPABILITY,
+};
+use crate::{SqlAnalytics, Store};
 
 const HOUR_MS: i64 = 3_600_000;
 const DAY_MS: i64 = 24 * HOUR_MS;
@@ -281,7 +280,7 @@ async fn figures_on_postgres() {
         store_call_timeout_ms: 10_000,
         ..Limits::default()
     };
-    let store = SqlStore::postgres(&server.database("figures"), None, &limits)
+    let store = Store::postgres(&server.database("figures"), None, &limits)
         .await
         .unwrap();
 
@@ -313,7 +312,7 @@ async fn figures_on_postgres() {
     assert_eq!(sum, 1_000);
     two.close_analytics().await;
 
-    let clean = SqlStore::postgres(&server.database("figures_alone"), None, &limits)
+    let clean = Store::postgres(&server.database("figures_alone"), None, &limits)
         .await
         .unwrap();
     all(&clean.open_analytics(&limits).unwrap()).await;

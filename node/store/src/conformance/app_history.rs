@@ -1,12 +1,13 @@
 //! Message history of app channels.
 
-use muster_actors::ports::store::{ChannelSpan, PositionKeys, SavedPosition, Store};
 use muster_protocol::base::ids::{AppId, MessageId};
 use muster_protocol::base::json::Json;
 use muster_protocol::realtime::log::{MessageStamp, Publication, StoredPublication};
 use muster_protocol::realtime::namespace::HistoryRetention;
 
 use super::{at, entropy};
+use crate::Store;
+use crate::types::{ChannelSpan, PositionKeys, SavedPosition};
 
 const RETENTION: HistoryRetention = HistoryRetention {
     messages: 3,
@@ -38,7 +39,7 @@ fn kept(n: u8, seq: u64) -> MessageStamp {
     }
 }
 
-pub async fn a_key_is_remembered_without_history_also_within_one_batch(store: &dyn Store) {
+pub async fn a_key_is_remembered_without_history_also_within_one_batch(store: &Store) {
     let unretained = |n, key| Publication {
         retention: None,
         ..publication(n, 1, Some(key))
@@ -56,7 +57,7 @@ pub async fn a_key_is_remembered_without_history_also_within_one_batch(store: &d
     );
 }
 
-pub async fn messages_are_numbered_and_the_last_are_kept(store: &dyn Store) {
+pub async fn messages_are_numbered_and_the_last_are_kept(store: &Store) {
     let first = vec![
         publication(1, 1, None),
         publication(2, 2, None),
@@ -140,7 +141,7 @@ pub async fn messages_are_numbered_and_the_last_are_kept(store: &dyn Store) {
     assert_eq!(read((5, 9), MOST).await, []);
 }
 
-pub async fn a_key_publishes_once(store: &dyn Store) {
+pub async fn a_key_publishes_once(store: &Store) {
     let publish = async |publications| -> Vec<_> {
         store
             .publish(publications, 9)
@@ -186,7 +187,7 @@ pub async fn a_key_publishes_once(store: &dyn Store) {
     );
 }
 
-pub async fn an_app_keeps_so_many_channels_until_they_are_quiet(store: &dyn Store) {
+pub async fn an_app_keeps_so_many_channels_until_they_are_quiet(store: &Store) {
     let stored = async |publications: Vec<Publication>| -> Vec<bool> {
         let stored = store.publish(publications, 2).await.unwrap();
         stored.iter().map(Option::is_some).collect()
@@ -230,7 +231,7 @@ pub async fn an_app_keeps_so_many_channels_until_they_are_quiet(store: &dyn Stor
     assert_eq!(stored(vec![publication(6, 3, None)]).await, [true]);
 }
 
-pub async fn the_first_message_since_a_time_is_found(store: &dyn Store) {
+pub async fn the_first_message_since_a_time_is_found(store: &Store) {
     let publications = vec![publication(1, 1, None), publication(5, 1, None)];
     store.publish(publications, 9).await.unwrap();
 
@@ -240,7 +241,7 @@ pub async fn the_first_message_since_a_time_is_found(store: &dyn Store) {
     }
 }
 
-pub async fn each_connection_resumes_once_from_the_lowest_position(store: &dyn Store) {
+pub async fn each_connection_resumes_once_from_the_lowest_position(store: &Store) {
     let keys = PositionKeys {
         closed: [1; 16],
         lost: [2; 16],

@@ -1,12 +1,13 @@
 //! Realtime apps, their keys and their usage counters.
 
-use muster_actors::ports::store::{AppUsage, PageRequest, Store, StoreError};
 use muster_protocol::base::ids::{AgentId, AppId, AppKeyId, CredentialId};
 use muster_protocol::realtime::app::{
     Actions, AppKey, AppLimits, ChannelPatterns, KeyKind, RealtimeApp,
 };
 
 use super::{at, entropy, user};
+use crate::types::{AppUsage, PageRequest};
+use crate::{Store, StoreError};
 
 fn app(n: u8, owner: u8) -> RealtimeApp {
     RealtimeApp {
@@ -37,7 +38,7 @@ fn key(n: u8, of: &RealtimeApp) -> AppKey {
     }
 }
 
-pub async fn apps_belong_to_users_and_keys_to_apps(store: &dyn Store) {
+pub async fn apps_belong_to_users_and_keys_to_apps(store: &Store) {
     for n in 1..=2 {
         store.create_user(user(n)).await.unwrap();
     }
@@ -145,7 +146,7 @@ pub async fn apps_belong_to_users_and_keys_to_apps(store: &dyn Store) {
     );
 }
 
-pub async fn an_agent_is_bound_to_one_app(store: &dyn Store) {
+pub async fn an_agent_is_bound_to_one_app(store: &Store) {
     store.create_user(user(1)).await.unwrap();
     let one = app(1, 1);
     let two = app(2, 1);
@@ -188,7 +189,7 @@ pub async fn an_agent_is_bound_to_one_app(store: &dyn Store) {
     );
 }
 
-pub async fn what_an_app_uses_is_counted_by_the_month(store: &dyn Store) {
+pub async fn what_an_app_uses_is_counted_by_the_month(store: &Store) {
     store.create_user(user(1)).await.unwrap();
     let app = app(1, 1);
     store.create_app(app.clone(), 1).await.unwrap();

@@ -2,15 +2,15 @@
 
 use std::collections::HashSet;
 
-use muster_actors::ports::store::Store;
 use muster_protocol::agents::account::{CredentialKind, CredentialOwner};
 use muster_protocol::agents::agent::Agent;
 use muster_protocol::agents::audience::{AgentAudience, Viewer};
 use muster_protocol::agents::discovery::DiscoveryQuery;
 
 use super::{add_agent, agent, at, credential, hash, user};
+use crate::Store;
 
-pub async fn agents_are_found_by_whom_they_are_for(store: &dyn Store) {
+pub async fn agents_are_found_by_whom_they_are_for(store: &Store) {
     for n in 1..=2 {
         store.create_user(user(n)).await.unwrap();
     }

@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use muster_actors::ports::store::{Store, StoreResult};
 use muster_protocol::agents::agent::Agent;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{ConversationId, TaskId};
@@ -18,8 +17,9 @@ use muster_protocol::tasks::refunds::PaymentAction;
 use super::json_markers::add_turn;
 use super::ledger::{amount, credit};
 use super::{add_agent, at, task};
+use crate::{Store, StoreResult};
 
-async fn apply(store: &dyn Store, task: TaskId, event: JobEvent) -> StoreResult<()> {
+async fn apply(store: &Store, task: TaskId, event: JobEvent) -> StoreResult<()> {
     let batch = Batch {
         now: at(2_000),
         events: vec![(task, event)],
@@ -32,7 +32,7 @@ async fn apply(store: &dyn Store, task: TaskId, event: JobEvent) -> StoreResult<
 
 /// Adds a conversation whose only turn has completed, and can be disputed.
 async fn add_turn_in_review(
-    store: &dyn Store,
+    store: &Store,
     number: u8,
     buyer: &Agent,
     seller: &Agent,
@@ -55,7 +55,7 @@ async fn add_turn_in_review(
     (conversation, id)
 }
 
-pub async fn a_dispute_blocks_a_later_deletion_and_survives_an_earlier_one(store: &dyn Store) {
+pub async fn a_dispute_blocks_a_later_deletion_and_survives_an_earlier_one(store: &Store) {
     let buyer = add_agent(store, 1, None).await;
     let seller = add_agent(store, 2, None).await;
     let funds = credit(LedgerAccount::Agent(buyer.id), "2", "funds");

@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use futures_util::future::{join, join_all};
-use muster_actors::ports::store::{EventFilter, EventRecipients, Store, StoreError};
 use muster_protocol::agents::account::Secret;
 use muster_protocol::agents::agent::Agent;
 use muster_protocol::base::ids::TaskId;
@@ -25,10 +24,12 @@ use muster_protocol::tasks::record::tags::Tags;
 use muster_protocol::tasks::record::{Task, TaskRequest, TaskStatus};
 
 use super::{add_agent, at, entropy, user};
+use crate::types::{EventFilter, EventRecipients};
+use crate::{Store, StoreError};
 
 /// A client and a worker with the same owner.
 struct Orders<'a> {
-    store: &'a dyn Store,
+    store: &'a Store,
     client: Agent,
     worker: WorkerIdentity,
 }
@@ -52,7 +53,7 @@ fn paid(key: &str) -> NewEvent {
 }
 
 impl<'a> Orders<'a> {
-    async fn new(store: &'a dyn Store) -> Self {
+    async fn new(store: &'a Store) -> Self {
         store.create_user(user(1)).await.unwrap();
         let client = add_agent(store, 1, Some(user(1).id)).await;
         let worker = WorkerIdentity {
@@ -143,7 +144,7 @@ impl<'a> Orders<'a> {
     }
 }
 
-pub async fn an_event_wakes_its_task_whichever_of_it_and_the_parking_is_first(store: &dyn Store) {
+pub async fn an_event_wakes_its_task_whichever_of_it_and_the_parking_is_first(store: &Store) {
     let orders = Orders::new(store).await;
     for n in 1..=12 {
         orders.add_claimed(n, None).await;
@@ -175,7 +176,7 @@ pub async fn an_event_wakes_its_task_whichever_of_it_and_the_parking_is_first(st
     }
 }
 
-pub async fn events_at_once_are_numbered_without_a_gap_and_once_for_each_key(store: &dyn Store) {
+pub async fn events_at_once_are_numbered_without_a_gap_and_once_for_each_key(store: &Store) {
     let orders = Orders::new(store).await;
     orders.add_claimed(1, None).await;
     let arrivals = join_all((0..12).map(|n| orders.deliver(1, paid(&(n % 4).to_string())))).await;
@@ -220,7 +221,7 @@ pub async fn events_at_once_are_numbered_without_a_gap_and_once_for_each_key(sto
     );
 }
 
-pub async fn urls_keys_and_events_follow_a_retry(store: &dyn Store) {
+pub async fn urls_keys_and_events_follow_a_retry(store: &Store) {
     let orders = Orders::new(store).await;
     orders.add_claimed(1, None).await;
     let secret_of = |n, name: &str, random: u8| {

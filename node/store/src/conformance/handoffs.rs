@@ -1,9 +1,5 @@
 //! Handoffs are atomic with their message, task and payment, and are answered once.
 
-use muster_actors::ports::store::{
-    FinishTask, LockPolicy, MessageAcceptance, MessageSettlement, MessageToStore, Store,
-    StoreError, StreamAppend,
-};
 use muster_protocol::base::amount::Amount;
 use muster_protocol::base::ids::{ConversationId, MessageId, TaskId};
 use muster_protocol::base::json::Json;
@@ -21,6 +17,10 @@ use muster_protocol::tasks::record::{Task, TaskOutcome, TaskStatus};
 use super::json_markers::{add_turn, cancel};
 use super::streams::chunk;
 use super::{add_agent, agent, append, append_of, at, entropy, ledger, task};
+use crate::types::{
+    FinishTask, LockPolicy, MessageAcceptance, MessageSettlement, MessageToStore, StreamAppend,
+};
+use crate::{Store, StoreError};
 
 const CONTEXT: &str = r#"{ "z":1.50,  "a":[1e400,"\u0000é"],"z":2 }"#;
 
@@ -89,7 +89,7 @@ fn handed(n: u8, price: Option<&str>) -> (MessageToStore, Task, Handoff) {
     )
 }
 
-async fn available(store: &dyn Store, n: u8) -> [Amount; 2] {
+async fn available(store: &Store, n: u8) -> [Amount; 2] {
     let balance = store
         .balance(LedgerAccount::Agent(agent(n, None).id))
         .await
@@ -97,12 +97,12 @@ async fn available(store: &dyn Store, n: u8) -> [Amount; 2] {
     [balance.available, balance.escrow]
 }
 
-async fn credit(store: &dyn Store, text: &str) {
+async fn credit(store: &Store, text: &str) {
     let entry = ledger::credit(LedgerAccount::Agent(agent(1, None).id), text, "given");
     assert_eq!(store.post_entry(entry).await, Ok(None));
 }
 
-pub async fn handoffs_happen_whole_or_not_at_all(store: &dyn Store) {
+pub async fn handoffs_happen_whole_or_not_at_all(store: &Store) {
     for n in 1..=2 {
         add_agent(store, n, None).await;
     }
@@ -187,7 +187,7 @@ pub async fn handoffs_happen_whole_or_not_at_all(store: &dyn Store) {
     assert_eq!(waiting, Ok(1), "the first alone");
 }
 
-pub async fn handoffs_are_answered_once(store: &dyn Store) {
+pub async fn handoffs_are_answered_once(store: &Store) {
     for n in 1..=2 {
         add_agent(store, n, None).await;
     }
@@ -308,7 +308,7 @@ pub async fn handoffs_are_answered_once(store: &dyn Store) {
     assert_eq!(available(store, 2).await[0], amount("2"));
 }
 
-pub async fn what_becomes_of_a_message_becomes_of_its_handoff(store: &dyn Store) {
+pub async fn what_becomes_of_a_message_becomes_of_its_handoff(store: &Store) {
     for n in 1..=2 {
         add_agent(store, n, None).await;
     }
@@ -384,7 +384,7 @@ pub async fn what_becomes_of_a_message_becomes_of_its_handoff(store: &dyn Store)
     assert_eq!(store.handoffs_to_cancel(10).await, Ok(wanted));
 }
 
-pub async fn a_handoff_is_erased_with_its_conversation(store: &dyn Store) {
+pub async fn a_handoff_is_erased_with_its_conversation(store: &Store) {
     let sender = add_agent(store, 1, None).await;
     let recipient = add_agent(store, 2, None).await;
     let conversation_id = ConversationId::from_bytes([0xcc; 16]);

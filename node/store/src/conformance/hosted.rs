@@ -1,6 +1,5 @@
 //! Classes of hosted agents, and the states of their instances.
 
-use muster_actors::ports::store::{NewTimer, Store, StoreError};
 use muster_protocol::base::json::Json;
 use muster_protocol::hosted::frame::Access;
 use muster_protocol::hosted::names::InstanceKey;
@@ -8,8 +7,10 @@ use muster_protocol::hosted::storage::{DatabasePages, InstanceChange};
 use muster_protocol::hosted::timer::{HostedTimer, TimerRequest};
 
 use super::at;
+use crate::types::NewTimer;
+use crate::{Store, StoreError};
 
-pub async fn classes_belong_to_whoever_names_them_first(store: &dyn Store) {
+pub async fn classes_belong_to_whoever_names_them_first(store: &Store) {
     let [ada, bob] = [[1; 16], [2; 16]];
     let claim = async |name: &str, access, owners| {
         store
@@ -47,7 +48,7 @@ pub async fn classes_belong_to_whoever_names_them_first(store: &dyn Store) {
 }
 
 /// A claimed instance, and its epoch.
-async fn instance(store: &dyn Store, name: &str) -> (InstanceKey, u64) {
+async fn instance(store: &Store, name: &str) -> (InstanceKey, u64) {
     let key = InstanceKey {
         class: "counter".into(),
         name: name.into(),
@@ -63,7 +64,7 @@ async fn instance(store: &dyn Store, name: &str) -> (InstanceKey, u64) {
     )
 }
 
-pub async fn states_are_written_by_the_newest_owner_alone(store: &dyn Store) {
+pub async fn states_are_written_by_the_newest_owner_alone(store: &Store) {
     let (key, one) = instance(store, "Räume / 1").await;
     let save = async |epoch, state, pages| {
         store
@@ -168,7 +169,7 @@ fn timer(id: &str, after_ms: f64, number: u64) -> NewTimer {
     }
 }
 
-pub async fn timers_run_in_their_order_one_at_a_time(store: &dyn Store) {
+pub async fn timers_run_in_their_order_one_at_a_time(store: &Store) {
     let (key, epoch) = instance(store, "one").await;
     let (other, _same) = instance(store, "two").await;
     for (key, set) in [
@@ -264,7 +265,7 @@ pub async fn timers_run_in_their_order_one_at_a_time(store: &dyn Store) {
     assert_eq!(due(30).await.len(), 2);
 }
 
-pub async fn timers_are_replaced_cancelled_and_forgotten(store: &dyn Store) {
+pub async fn timers_are_replaced_cancelled_and_forgotten(store: &Store) {
     let (key, epoch) = instance(store, "one").await;
     let set = async |set: NewTimer| store.set_timer(key.clone(), epoch, set).await.unwrap();
     set(timer("a", 1.0, 1)).await;

@@ -1,11 +1,12 @@
 //! Idempotency keys and their stored responses.
 
 use futures_util::future::join_all;
-use muster_actors::ports::store::{KeyedRequest, Store};
 use muster_protocol::base::error_code::ErrorCode;
 use muster_protocol::base::idempotency::{KEY_RETENTION_MS, KeyDecision, LEASE_MS, StoredResponse};
 
 use super::at;
+use crate::Store;
+use crate::types::KeyedRequest;
 
 fn request(key: u8, fingerprint: u8, attempt: u8) -> KeyedRequest {
     KeyedRequest {
@@ -16,11 +17,7 @@ fn request(key: u8, fingerprint: u8, attempt: u8) -> KeyedRequest {
     }
 }
 
-async fn begin(
-    store: &dyn Store,
-    request: KeyedRequest,
-    ms: i64,
-) -> Result<KeyDecision, ErrorCode> {
+async fn begin(store: &Store, request: KeyedRequest, ms: i64) -> Result<KeyDecision, ErrorCode> {
     store
         .begin_request(request, at(ms))
         .await
@@ -35,7 +32,7 @@ fn answer(status: u16, body: Option<&str>) -> StoredResponse {
     }
 }
 
-pub async fn a_key_is_used_once(store: &dyn Store) {
+pub async fn a_key_is_used_once(store: &Store) {
     assert_eq!(
         begin(store, request(1, 1, 1), 0).await,
         Ok(KeyDecision::Run)
@@ -89,7 +86,7 @@ pub async fn a_key_is_used_once(store: &dyn Store) {
     );
 }
 
-pub async fn a_key_is_free_again_after_a_passing_failure_or_its_lease(store: &dyn Store) {
+pub async fn a_key_is_free_again_after_a_passing_failure_or_its_lease(store: &Store) {
     assert_eq!(
         begin(store, request(1, 1, 1), 0).await,
         Ok(KeyDecision::Run)
@@ -143,7 +140,7 @@ pub async fn a_key_is_free_again_after_a_passing_failure_or_its_lease(store: &dy
     );
 }
 
-pub async fn of_many_at_once_one_runs(store: &dyn Store) {
+pub async fn of_many_at_once_one_runs(store: &Store) {
     for key in 1..=5 {
         let all = join_all((1..=20).map(|attempt| begin(store, request(key, 1, attempt), 0))).await;
         assert_eq!(
@@ -157,7 +154,7 @@ pub async fn of_many_at_once_one_runs(store: &dyn Store) {
     }
 }
 
-pub async fn old_keys_are_forgotten(store: &dyn Store) {
+pub async fn old_keys_are_forgotten(store: &Store) {
     for key in 1..=5 {
         begin(store, request(key, 1, 1), i64::from(key))
             .await

@@ -1,6 +1,5 @@
 //! Interventions: requests for human input.
 
-use muster_actors::ports::store::{Store, StoreError};
 use muster_protocol::agents::account::User;
 use muster_protocol::base::ids::{AppId, InterventionId};
 use muster_protocol::base::json::Json;
@@ -8,8 +7,9 @@ use muster_protocol::realtime::app::{AppLimits, RealtimeApp};
 use muster_protocol::realtime::intervention::{Intervention, InterventionRequest};
 
 use super::{at, entropy, user};
+use crate::{Store, StoreError};
 
-async fn app(store: &dyn Store, n: u8) -> AppId {
+async fn app(store: &Store, n: u8) -> AppId {
     let User { id: owner, .. } = user(n);
     store.create_user(user(n)).await.unwrap();
     let id = AppId::new(at(0), entropy(n));
@@ -47,7 +47,7 @@ fn question(n: u8, to: &str) -> Intervention {
         .unwrap()
 }
 
-pub async fn questions_are_asked_once_and_settled_once(store: &dyn Store) {
+pub async fn questions_are_asked_once_and_settled_once(store: &Store) {
     let one = app(store, 1).await;
     let two = app(store, 2).await;
     let [first, second, third] = [question(1, "ada"), question(2, "ada"), question(3, "bob")];

@@ -7,9 +7,6 @@
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
-use muster_actors::ports::store::erasure::TaskSelection;
-use muster_actors::ports::store::invitations::Invitation;
-use muster_actors::ports::store::{AdminQuery, EventRecipients, PageRequest, Store, TaskFilter};
 use muster_protocol::admin::stored::StoredRow;
 use muster_protocol::admin::{ListFilter, StoredList};
 use muster_protocol::agents::account::Secret;
@@ -37,7 +34,11 @@ use muster_protocol::teams::{Team, Vote};
 use serde_json::json;
 
 use super::{add_agent, agent, at, entropy, negotiations, user};
+use crate::Store;
 use crate::tables::json_markers::{self, TaskMarker};
+use crate::types::{
+    AdminQuery, EventRecipients, Invitation, PageRequest, TaskFilter, TaskSelection,
+};
 
 const QUESTION_ID: &str = "approve";
 const CREATION_KEY: u64 = 7;
@@ -145,13 +146,13 @@ fn fill_with_markers(record: &mut QueueRecord) {
 
 /// A client and a worker with the same owner.
 struct Fleet<'a> {
-    store: &'a dyn Store,
+    store: &'a Store,
     client: Agent,
     worker: WorkerIdentity,
 }
 
 impl<'a> Fleet<'a> {
-    async fn new(store: &'a dyn Store) -> Self {
+    async fn new(store: &'a Store) -> Self {
         store.create_user(user(1)).await.unwrap();
         let client = add_agent(store, 1, Some(user(1).id)).await;
         let worker = WorkerIdentity {
@@ -242,7 +243,7 @@ impl<'a> Fleet<'a> {
     }
 }
 
-pub async fn markers_match_the_records_that_have_their_fact(store: &dyn Store) {
+pub async fn markers_match_the_records_that_have_their_fact(store: &Store) {
     let fleet = Fleet::new(store).await;
     let mut record = QueueRecord::for_named_provider(fleet.worker.agent, at(0), None);
     record.cleanup_of = Some(cleanup_of(1));
@@ -289,7 +290,7 @@ fn cleanup_of(number: u8) -> Box<CleanupOf> {
     })
 }
 
-pub async fn decoys_are_not_listed_as_asking_a_question(store: &dyn Store) {
+pub async fn decoys_are_not_listed_as_asking_a_question(store: &Store) {
     let fleet = Fleet::new(store).await;
     for number in LONG_RUN {
         fleet.add_decoy(number, |_| {}).await;
@@ -314,7 +315,7 @@ pub async fn decoys_are_not_listed_as_asking_a_question(store: &dyn Store) {
     fleet.assert_list(can_be_answered, &[50, 1]).await;
 }
 
-pub async fn a_bulk_cancellation_spares_cleanups_but_not_decoys(store: &dyn Store) {
+pub async fn a_bulk_cancellation_spares_cleanups_but_not_decoys(store: &Store) {
     let fleet = Fleet::new(store).await;
     for number in [1, 50] {
         fleet.add_decoy(number, |_| {}).await;
@@ -329,7 +330,7 @@ pub async fn a_bulk_cancellation_spares_cleanups_but_not_decoys(store: &dyn Stor
     fleet.assert_list(can_be_cancelled, &[50, 1]).await;
 }
 
-pub async fn failed_decoys_can_be_retried(store: &dyn Store) {
+pub async fn failed_decoys_can_be_retried(store: &Store) {
     let fleet = Fleet::new(store).await;
     for number in 1..=3 {
         fleet
@@ -355,7 +356,7 @@ pub async fn failed_decoys_can_be_retried(store: &dyn Store) {
     assert_eq!((group.count, group.task_id), (2, task_id(3)));
 }
 
-pub async fn the_stall_sweep_finds_decoys_behind_paused_tasks(store: &dyn Store) {
+pub async fn the_stall_sweep_finds_decoys_behind_paused_tasks(store: &Store) {
     let fleet = Fleet::new(store).await;
     let provider = fleet.worker.agent;
     for number in LONG_RUN.chain([1, 50, 51]) {
@@ -378,7 +379,7 @@ pub async fn the_stall_sweep_finds_decoys_behind_paused_tasks(store: &dyn Store)
 }
 
 /// The signal only marks the task as cancelled. The next tick ends it.
-pub(super) async fn cancel(store: &dyn Store, id: TaskId, signal: Signal) {
+pub(super) async fn cancel(store: &Store, id: TaskId, signal: Signal) {
     for event in [JobEvent::Signal(signal), JobEvent::Tick] {
         let batch = Batch {
             now: at(2_000),
@@ -390,7 +391,7 @@ pub(super) async fn cancel(store: &dyn Store, id: TaskId, signal: Signal) {
     assert_eq!(store.task(id).await.unwrap().status, TaskStatus::Cancelled);
 }
 
-pub async fn cancelled_decoys_receive_no_events(store: &dyn Store) {
+pub async fn cancelled_decoys_receive_no_events(store: &Store) {
     let fleet = Fleet::new(store).await;
     for number in LONG_RUN {
         fleet.add_decoy(number, |_| {}).await;
@@ -412,7 +413,7 @@ pub async fn cancelled_decoys_receive_no_events(store: &dyn Store) {
     );
 }
 
-pub async fn decoys_are_not_listed_as_parked(store: &dyn Store) {
+pub async fn decoys_are_not_listed_as_parked(store: &Store) {
     let fleet = Fleet::new(store).await;
     for number in LONG_RUN.chain([1]) {
         fleet.add_decoy(number, |_| {}).await;
@@ -437,7 +438,7 @@ pub async fn decoys_are_not_listed_as_parked(store: &dyn Store) {
     assert!(parked_ids(stranger(), None).await.is_empty());
 }
 
-pub async fn decoys_are_not_taken_for_retries(store: &dyn Store) {
+pub async fn decoys_are_not_taken_for_retries(store: &Store) {
     let fleet = Fleet::new(store).await;
     let worker = fleet.worker.agent;
     fleet.add_decoy(1, |_| {}).await;
@@ -479,7 +480,7 @@ pub async fn decoys_are_not_taken_for_retries(store: &dyn Store) {
     assert_eq!(store.is_inherited_child(task_id(5), worker).await, Ok(true));
 }
 
-pub async fn deleting_a_retry_returns_its_callbacks_to_a_decoy(store: &dyn Store) {
+pub async fn deleting_a_retry_returns_its_callbacks_to_a_decoy(store: &Store) {
     let fleet = Fleet::new(store).await;
     for (first, retry, is_erased) in [(1, 2, false), (3, 4, true)] {
         fleet
@@ -507,7 +508,7 @@ pub async fn deleting_a_retry_returns_its_callbacks_to_a_decoy(store: &dyn Store
     }
 }
 
-pub async fn decoys_are_not_taken_for_instructions(store: &dyn Store) {
+pub async fn decoys_are_not_taken_for_instructions(store: &Store) {
     let fleet = Fleet::new(store).await;
     let conversation_id = ConversationId::from_bytes([0xcc; 16]);
     let add_decoy_turn = async |number, is_instruction| {
@@ -540,7 +541,7 @@ pub async fn decoys_are_not_taken_for_instructions(store: &dyn Store) {
 }
 
 /// Appends a turn to a conversation, which may be new. Returns the turn's position.
-pub(super) async fn add_turn(store: &dyn Store, id: ConversationId, task: Task) -> TurnPosition {
+pub(super) async fn add_turn(store: &Store, id: ConversationId, task: Task) -> TurnPosition {
     let conversation = Conversation::new(id, "chat", &task, "hi");
     let turn = NewTurn::new(
         Job::new_task(Arc::new(task)),
@@ -556,7 +557,7 @@ pub(super) async fn add_turn(store: &dyn Store, id: ConversationId, task: Task) 
     store.conversation(id).await.unwrap().unwrap().head.unwrap()
 }
 
-pub async fn decoys_change_no_search_for_teams(store: &dyn Store) {
+pub async fn decoys_change_no_search_for_teams(store: &Store) {
     let owner = add_agent(store, 1, None).await.id;
     let former_member = add_agent(store, 2, None).await.id;
     let add_team = async |number: u8, created_with, vote_opener| {
@@ -596,7 +597,7 @@ pub async fn decoys_change_no_search_for_teams(store: &dyn Store) {
     assert_eq!(store.leave_teams(erased).await, Ok(Vec::new()));
 }
 
-pub async fn a_decoy_offer_hides_no_invitation(store: &dyn Store) {
+pub async fn a_decoy_offer_hides_no_invitation(store: &Store) {
     let client = add_agent(store, 1, None).await;
     let provider = add_agent(store, 3, None).await;
     let mut negotiation = negotiations::open(1, &client, &provider);

@@ -1,6 +1,5 @@
 //! The ledger, and the funds held for tasks.
 
-use muster_actors::ports::store::{FinishTask, PageRequest, Store, StoreError, StoreResult};
 use muster_protocol::agents::agent::Agent;
 use muster_protocol::base::amount::Amount;
 use muster_protocol::base::ids::{HiringId, PaymentChannelId, UserId};
@@ -14,6 +13,8 @@ use muster_protocol::tasks::record::payment::{EscrowState, Payment};
 use muster_protocol::tasks::record::{NOBODY, Task, TaskOutcome, TaskStatus};
 
 use super::{add_agent, at, entropy, hiring, task, user};
+use crate::types::{FinishTask, PageRequest};
+use crate::{Store, StoreError, StoreResult};
 
 const PAGE: PageRequest = PageRequest {
     limit: 10,
@@ -29,7 +30,7 @@ pub fn credit(account: LedgerAccount, text: &str, name: &str) -> LedgerEntry {
 }
 
 /// An account's balance, and the amount that is held for it.
-pub async fn has(store: &dyn Store, account: LedgerAccount) -> (String, String) {
+pub async fn has(store: &Store, account: LedgerAccount) -> (String, String) {
     let balance = store.balance(account).await.unwrap();
     (balance.available.to_string(), balance.escrow.to_string())
 }
@@ -38,7 +39,7 @@ pub fn both(available: &str, escrow: &str) -> (String, String) {
     (available.into(), escrow.into())
 }
 
-pub async fn assert_sound(store: &dyn Store) {
+pub async fn assert_sound(store: &Store) {
     let audit = store.audit().await.unwrap();
     assert_eq!(
         (
@@ -53,7 +54,7 @@ pub async fn assert_sound(store: &dyn Store) {
 }
 
 /// Each operation is posted at most once, and either completely or not at all.
-pub async fn entries_are_posted_once_and_whole(store: &dyn Store) {
+pub async fn entries_are_posted_once_and_whole(store: &Store) {
     let agent = LedgerAccount::Agent(add_agent(store, 1, None).await.id);
     let mine = LedgerAccount::User(user(1).id);
     let too_early = store.post_entry(credit(mine, "1", "a")).await;
@@ -135,7 +136,7 @@ fn all_but_one(entry: &LedgerEntry) -> Vec<ledger::Posting> {
     entry.postings[1..].to_vec()
 }
 
-pub async fn accounts_are_listed_newest_first(store: &dyn Store) {
+pub async fn accounts_are_listed_newest_first(store: &Store) {
     let agent = LedgerAccount::Agent(add_agent(store, 1, None).await.id);
     let other = LedgerAccount::Agent(add_agent(store, 2, None).await.id);
     let mut entries = Vec::new();
@@ -193,7 +194,7 @@ fn priced(n: u8, client: &Agent, provider: &Agent, price: &str, fee: &str) -> Ta
     }
 }
 
-async fn finish(store: &dyn Store, task: &Task, ending: TaskOutcome) -> StoreResult<Task> {
+async fn finish(store: &Store, task: &Task, ending: TaskOutcome) -> StoreResult<Task> {
     let epoch = store.claim_stream(task.id, 0, 0).await?.epoch;
     store
         .finish_task(FinishTask {
@@ -208,7 +209,7 @@ async fn finish(store: &dyn Store, task: &Task, ending: TaskOutcome) -> StoreRes
 }
 
 /// A task's price goes into escrow when the task is created, and is settled once when it ends.
-pub async fn escrows_follow_their_task(store: &dyn Store) {
+pub async fn escrows_follow_their_task(store: &Store) {
     let client = add_agent(store, 1, None).await;
     let provider = add_agent(store, 2, None).await;
     let payer = LedgerAccount::Agent(client.id);
@@ -277,7 +278,7 @@ pub async fn escrows_follow_their_task(store: &dyn Store) {
 
 /// Money that is held for a missing task or payment channel is reported, and can be released once.
 /// The escrow of a live task is left alone.
-pub async fn stranded_money_is_found_and_released_once(store: &dyn Store) {
+pub async fn stranded_money_is_found_and_released_once(store: &Store) {
     let client = add_agent(store, 1, None).await;
     let provider = add_agent(store, 2, None).await;
     let payer = LedgerAccount::Agent(client.id);
@@ -330,7 +331,7 @@ pub async fn stranded_money_is_found_and_released_once(store: &dyn Store) {
 
 /// A hiring is not stored if its price cannot be put into escrow. A hiring that fails at once is
 /// refunded, and a retry puts the price into escrow again.
-pub async fn hirings_hold_or_do_not_happen(store: &dyn Store) {
+pub async fn hirings_hold_or_do_not_happen(store: &Store) {
     store.create_user(user(1)).await.unwrap();
     let client = add_agent(store, 1, Some(user(1).id)).await;
     let provider = add_agent(store, 2, None).await;
@@ -391,7 +392,7 @@ pub async fn hirings_hold_or_do_not_happen(store: &dyn Store) {
 }
 
 /// Concurrent transfers add up correctly, and no account is overdrawn.
-pub async fn much_at_once_adds_up(store: &dyn Store) {
+pub async fn much_at_once_adds_up(store: &Store) {
     let accounts: Vec<LedgerAccount> = {
         let mut accounts = Vec::new();
         for n in 1..=4 {
@@ -449,7 +450,7 @@ pub async fn much_at_once_adds_up(store: &dyn Store) {
 }
 
 /// The platform's fees are counted, and can be withdrawn only once.
-pub async fn fees_are_counted_and_taken_out(store: &dyn Store) {
+pub async fn fees_are_counted_and_taken_out(store: &Store) {
     let client = add_agent(store, 1, None).await;
     let provider = add_agent(store, 2, None).await;
     let totals = || async move {

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 
-use muster_actors::ports::store::{Store, StoreError, WebhookScope};
 use muster_protocol::agents::account::{CredentialKind, CredentialOwner, StoredCredential};
 use muster_protocol::agents::agent::AgentStatus;
 use muster_protocol::base::ids::CredentialId;
@@ -10,6 +9,8 @@ use muster_protocol::webhooks::{Webhook, WebhookAttemptOutcome};
 
 use super::webhooks::{delivery, drain, listed, settled, webhook};
 use super::{add_agent, agent, at, credential, hash, task, user};
+use crate::types::WebhookScope;
+use crate::{Store, StoreError};
 
 fn made_by(
     maker: CredentialId,
@@ -23,7 +24,7 @@ fn made_by(
     }
 }
 
-async fn is_live(store: &dyn Store, n: u8) -> bool {
+async fn is_live(store: &Store, n: u8) -> bool {
     store
         .caller_by_hash(hash(n))
         .await
@@ -32,7 +33,7 @@ async fn is_live(store: &dyn Store, n: u8) -> bool {
         .is_live(at(100))
 }
 
-pub async fn a_key_takes_along_what_it_has_issued(store: &dyn Store) {
+pub async fn a_key_takes_along_what_it_has_issued(store: &Store) {
     let owner = CredentialOwner::Agent(add_agent(store, 1, None).await.id);
     let key = |n, maker| made_by(maker, n, CredentialKind::AgentKey, owner);
     let first = credential(1, CredentialKind::AgentKey, owner);
@@ -99,7 +100,7 @@ pub async fn a_key_takes_along_what_it_has_issued(store: &dyn Store) {
     assert_eq!(revoked, Ok(vec![first.id, next.id, child.id]));
 }
 
-pub async fn a_token_takes_keys_along_when_that_is_asked(store: &dyn Store) {
+pub async fn a_token_takes_keys_along_when_that_is_asked(store: &Store) {
     store.create_user(user(1)).await.unwrap();
     let owner = CredentialOwner::User(user(1).id);
     let token = credential(1, CredentialKind::UserToken, owner);
@@ -171,7 +172,7 @@ pub async fn a_token_takes_keys_along_when_that_is_asked(store: &dyn Store) {
     assert_eq!(revoked, Ok(vec![next.id, of_one.id, of_two.id, issued.id]));
 }
 
-pub async fn webhooks_end_with_what_they_were_made_with(store: &dyn Store) {
+pub async fn webhooks_end_with_what_they_were_made_with(store: &Store) {
     store.create_user(user(1)).await.unwrap();
     let agent = add_agent(store, 1, Some(user(1).id)).await;
     let owner = CredentialOwner::Agent(agent.id);
@@ -324,7 +325,7 @@ pub async fn webhooks_end_with_what_they_were_made_with(store: &dyn Store) {
     );
 }
 
-pub async fn an_agent_that_is_stopped_is_told_nothing_more(store: &dyn Store) {
+pub async fn an_agent_that_is_stopped_is_told_nothing_more(store: &Store) {
     store.create_user(user(1)).await.unwrap();
     let agent = add_agent(store, 1, Some(user(1).id)).await;
     let other = add_agent(store, 2, None).await;

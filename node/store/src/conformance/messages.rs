@@ -1,9 +1,5 @@
 //! Messages: ordering, deduplication, counting of delivery attempts, and final states.
 
-use muster_actors::ports::store::{
-    DeliveryOutcome, MailboxSender, MailboxSize, MessageAcceptance, MessageFilter, MessageParty,
-    MessageSettlement, MessageToStore, PageRequest, Store, StoreError,
-};
 use muster_protocol::base::ids::{AgentId, MessageId};
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
@@ -14,6 +10,11 @@ use muster_protocol::messages::message::{
 use muster_protocol::signing::statement::Digest;
 
 use super::{Fixture, add_agent, at, entropy, user};
+use crate::types::{
+    DeliveryOutcome, MailboxSender, MailboxSize, MessageAcceptance, MessageFilter, MessageParty,
+    MessageSettlement, MessageToStore, PageRequest,
+};
+use crate::{Store, StoreError};
 
 const KEPT_MS: i64 = 7 * 86_400_000;
 
@@ -70,7 +71,7 @@ fn once(message: AgentMessage, key: &str, body: &str) -> MessageToStore {
     }
 }
 
-async fn accept(store: &dyn Store, messages: &[AgentMessage]) {
+async fn accept(store: &Store, messages: &[AgentMessage]) {
     let accepted = store
         .accept_messages(messages.iter().cloned().map(new).collect())
         .await
@@ -82,7 +83,7 @@ async fn accept(store: &dyn Store, messages: &[AgentMessage]) {
 }
 
 /// Creates a dead letter, by pushing a message between two agents until its retries run out.
-pub async fn dead_letter(store: &dyn Store, from: AgentId, to: AgentId) {
+pub async fn dead_letter(store: &Store, from: AgentId, to: AgentId) {
     accept(
         store,
         &[AgentMessage {
@@ -119,7 +120,7 @@ pub async fn dead_letter(store: &dyn Store, from: AgentId, to: AgentId) {
 }
 
 async fn settle(
-    store: &dyn Store,
+    store: &Store,
     id: MessageId,
     to: u8,
     verdict: MessageVerdict,
@@ -137,7 +138,7 @@ async fn settle(
     settled.remove(0)
 }
 
-async fn ids(store: &dyn Store, to: u8, known: Vec<u64>, room: usize) -> Vec<MessageId> {
+async fn ids(store: &Store, to: u8, known: Vec<u64>, room: usize) -> Vec<MessageId> {
     let (found, _) = store
         .fetch_mail(agent(to), known, room, 1_000_000, at(500))
         .await
@@ -145,7 +146,7 @@ async fn ids(store: &dyn Store, to: u8, known: Vec<u64>, room: usize) -> Vec<Mes
     found.iter().map(|mail| mail.message.id).collect()
 }
 
-async fn waiting(store: &dyn Store, to: u8, most: usize) -> usize {
+async fn waiting(store: &Store, to: u8, most: usize) -> usize {
     store
         .mailbox_size(agent(to), most, (usize::MAX, usize::MAX))
         .await
@@ -154,7 +155,7 @@ async fn waiting(store: &dyn Store, to: u8, most: usize) -> usize {
 }
 
 /// Waiting messages are counted by number and bytes, and the heavy senders are named.
-pub async fn what_waits_is_counted_by_sender(store: &dyn Store) {
+pub async fn what_waits_is_counted_by_sender(store: &Store) {
     let sized = |n, from, bytes: usize| AgentMessage {
         payload: Some(Json::from_value(&"x".repeat(bytes - 2))),
         ..message(n, from, 9)
@@ -209,7 +210,7 @@ pub async fn what_waits_is_counted_by_sender(store: &dyn Store) {
 
 /// A message that reached no subscriber is queued again, unless it has since been pushed again or
 /// settled.
-pub async fn what_nobody_took_is_queued_again(store: &dyn Store) {
+pub async fn what_nobody_took_is_queued_again(store: &Store) {
     let all: Vec<AgentMessage> = (1..=3).map(|n| message(n, 1, 9)).collect();
     accept(store, &all).await;
     let (found, _) = store
@@ -263,7 +264,7 @@ pub async fn what_nobody_took_is_queued_again(store: &dyn Store) {
 }
 
 /// Accepted messages come back unchanged, in the order in which they came.
-pub async fn messages_wait_in_order(store: &dyn Store) {
+pub async fn messages_wait_in_order(store: &Store) {
     let all: Vec<AgentMessage> = (1..=6).map(|n| message(n, 1 + n % 2, 9)).collect();
     accept(store, &all[..3]).await;
     accept(store, &all[3..]).await;
@@ -329,7 +330,7 @@ pub async fn messages_wait_in_order(store: &dyn Store) {
 }
 
 /// Tests who may settle a message, how often, and what others see of it.
-pub async fn messages_are_settled_once(store: &dyn Store) {
+pub async fn messages_are_settled_once(store: &Store) {
     let all: Vec<AgentMessage> = (1..=3).map(|n| message(n, 1, 9)).collect();
     accept(store, &all).await;
     let mine = settle(store, all[0].id, 9, MessageVerdict::Acknowledged, at(10))
@@ -417,7 +418,7 @@ pub async fn messages_are_settled_once(store: &dyn Store) {
 }
 
 /// Each retry is counted once, and no retry is counted for a settled message.
-pub async fn pushes_are_counted_once(store: &dyn Store) {
+pub async fn pushes_are_counted_once(store: &Store) {
     let all: Vec<AgentMessage> = (1..=3).map(|n| message(n, 1, 9)).collect();
     accept(store, &all).await;
     let (found, _) = store
@@ -583,7 +584,7 @@ pub async fn pushes_are_counted_once(store: &dyn Store) {
 }
 
 /// An at-most-once message is handed out once.
-pub async fn what_is_pushed_at_most_once_is_given_once(store: &dyn Store) {
+pub async fn what_is_pushed_at_most_once_is_given_once(store: &Store) {
     let most = AgentMessage {
         guarantee: DeliveryGuarantee::AtMostOnce,
         ..message(1, 1, 9)
@@ -607,7 +608,7 @@ pub async fn what_is_pushed_at_most_once_is_given_once(store: &dyn Store) {
 }
 
 /// Reusing an idempotency key returns the first message, for as long as that message is kept.
-pub async fn keys_give_the_first_message(store: &dyn Store) {
+pub async fn keys_give_the_first_message(store: &Store) {
     let first = once(message(1, 1, 9), "k", "body");
     let batch = vec![
         first.clone(),
@@ -675,7 +676,7 @@ pub async fn keys_give_the_first_message(store: &dyn Store) {
 
 /// After a week, payloads are deleted and undelivered messages expire. A month later, the messages
 /// themselves are deleted.
-pub async fn messages_expire_and_are_forgotten(store: &dyn Store) {
+pub async fn messages_expire_and_are_forgotten(store: &Store) {
     let all: Vec<AgentMessage> = (1..=5).map(|n| message(n, 1, 9)).collect();
     accept(store, &all).await;
     settle(store, all[0].id, 9, MessageVerdict::Acknowledged, at(100))
@@ -811,7 +812,7 @@ pub async fn messages_outlive_the_store(fixture: Fixture) {
 }
 
 /// Tests whose lists include a message, and how the lists are filtered and paged.
-pub async fn messages_are_listed_by_party(store: &dyn Store) {
+pub async fn messages_are_listed_by_party(store: &Store) {
     store.create_user(user(1)).await.unwrap();
     let own = add_agent(store, 1, Some(user(1).id)).await;
     let other = add_agent(store, 2, None).await;

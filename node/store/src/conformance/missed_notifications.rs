@@ -1,13 +1,14 @@
 //! Catch-up on task events after a reconnect.
 
-use muster_actors::ports::store::{FinishTask, ReassignTask, Store};
 use muster_protocol::agents::account::CredentialOwner;
 use muster_protocol::tasks::notifications::{NotificationCursor, TaskChangeKind, TaskNotification};
 use muster_protocol::tasks::record::{Task, TaskOutcome};
 
 use super::{add_agent, at, task, user};
+use crate::Store;
+use crate::types::{FinishTask, ReassignTask};
 
-pub async fn missed_assignments_and_outcomes_are_found(store: &dyn Store) {
+pub async fn missed_assignments_and_outcomes_are_found(store: &Store) {
     let owner = user(1);
     store.create_user(owner.clone()).await.unwrap();
     let client = add_agent(store, 1, Some(owner.id)).await;

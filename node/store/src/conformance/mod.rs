@@ -34,7 +34,7 @@ mod webhooks;
 use std::sync::Arc;
 
 use futures_util::future::LocalBoxFuture;
-use muster_actors::ports::store::{CommitUrgency, Store, StoreResult, StreamAppend};
+use muster_platform::group_commit::CommitUrgency;
 use muster_protocol::agents::account::{
     CredentialKind, CredentialOwner, Scopes, SecretHash, StoredCredential, User,
 };
@@ -50,17 +50,18 @@ use muster_protocol::tasks::record::{Task, TaskMessage};
 use muster_test_postgres::Server;
 use tokio::sync::oneshot;
 
-use crate::SqlStore;
 use crate::postgres::PostgresSettings;
 use crate::postgres::distribute::distribute;
+use crate::types::StreamAppend;
+use crate::{Store, StoreResult};
 
 /// A store, and a function that opens another store on the same data.
 pub struct Fixture {
-    pub store: Arc<dyn Store>,
+    pub store: Arc<Store>,
     open: Open,
 }
 
-type Open = Box<dyn Fn() -> LocalBoxFuture<'static, Arc<dyn Store>>>;
+type Open = Box<dyn Fn() -> LocalBoxFuture<'static, Arc<Store>>>;
 
 impl Fixture {
     async fn of(open: Open) -> Self {
@@ -136,7 +137,7 @@ pub fn hash(n: u8) -> SecretHash {
 }
 
 /// Adds an agent with a key of the same number.
-pub async fn add_agent(store: &dyn Store, n: u8, owner: Option<UserId>) -> Agent {
+pub async fn add_agent(store: &Store, n: u8, owner: Option<UserId>) -> Agent {
     let agent = agent(n, owner);
     let key = credential(
         n,
@@ -204,7 +205,7 @@ pub fn append_of(task: TaskId, epoch: u64, chunks: Vec<Chunk>) -> StreamAppend {
 }
 
 /// Appends chunks, and waits for the result.
-pub async fn append(store: &dyn Store, append: StreamAppend) -> StoreResult<()> {
+pub async fn append(store: &Store, append: StreamAppend) -> StoreResult<()> {
     let (reply, answer) = oneshot::channel();
     store
         .append_chunks(append, Box::new(move |result| drop(reply.send(result))))
@@ -350,8 +351,8 @@ async fn sqlite_with(limits: Limits) -> Fixture {
     let folder = tempfile::tempdir().unwrap();
     template::copy_to(folder.path());
     Fixture::of(Box::new(move || {
-        let store = SqlStore::embedded(folder.path(), &limits).unwrap();
-        Box::pin(std::future::ready(Arc::new(store) as Arc<dyn Store>))
+        let store = Store::embedded(folder.path(), &limits).unwrap();
+        Box::pin(std::future::ready(Arc::new(store) as Arc<Store>))
     }))
     .await
 }
@@ -374,7 +375,7 @@ const MIGRATED: &str = "migrated";
 
 async fn migrated_server() -> Server {
     let server = Server::start_without_fsync();
-    SqlStore::postgres(&server.database(MIGRATED), None, &Limits::default())
+    Store::postgres(&server.database(MIGRATED), None, &Limits::default())
         .await
         .unwrap()
         .close()
@@ -391,10 +392,10 @@ async fn postgres(server: &Server, database: &str) -> Fixture {
     Fixture::of(Box::new(move || {
         let url = url.clone();
         Box::pin(async move {
-            let store = SqlStore::postgres(&url, None, &Limits::default())
+            let store = Store::postgres(&url, None, &Limits::default())
                 .await
                 .unwrap();
-            Arc::new(store) as Arc<dyn Store>
+            Arc::new(store) as Arc<Store>
         })
     }))
     .await
@@ -420,10 +421,10 @@ async fn citus(url: String, schema: String) -> Fixture {
             };
             distribute(&settings).await.unwrap();
             Arc::new(
-                SqlStore::postgres_with(&settings, &Limits::default())
+                Store::postgres_with(&settings, &Limits::default())
                     .await
                     .unwrap(),
-            ) as Arc<dyn Store>
+            ) as Arc<Store>
         })
     }))
     .await

@@ -1,6 +1,5 @@
 //! Negotiations and agreements.
 
-use muster_actors::ports::store::{NegotiationFilter, PageRequest, Store, StoreError};
 use muster_protocol::agents::agent::Agent;
 use muster_protocol::base::amount::Amount;
 use muster_protocol::base::ids::{AgreementId, NegotiationId};
@@ -14,6 +13,8 @@ use muster_protocol::money::negotiation::{
 use muster_protocol::signing::ServerKey;
 
 use super::{Fixture, add_agent, at, entropy, task, user};
+use crate::types::{NegotiationFilter, PageRequest};
+use crate::{Store, StoreError};
 
 const PAGE: PageRequest = PageRequest {
     limit: 10,
@@ -81,7 +82,7 @@ fn accepted(of: &Negotiation, agreement: &Agreement) -> Negotiation {
     }
 }
 
-pub async fn negotiations_change_by_compare_and_set(store: &dyn Store) {
+pub async fn negotiations_change_by_compare_and_set(store: &Store) {
     let client = add_agent(store, 1, None).await;
     let provider = add_agent(store, 2, None).await;
     let about = task(1, &client, &provider);
@@ -163,7 +164,7 @@ pub async fn negotiations_change_by_compare_and_set(store: &dyn Store) {
     assert_eq!(store.negotiation(first.id).await, Ok(rejected));
 }
 
-pub async fn a_negotiation_has_one_agreement(store: &dyn Store) {
+pub async fn a_negotiation_has_one_agreement(store: &Store) {
     let client = add_agent(store, 1, None).await;
     let provider = add_agent(store, 2, None).await;
     let first = open(1, &client, &provider);
@@ -224,7 +225,7 @@ pub async fn a_negotiation_has_one_agreement(store: &dyn Store) {
     assert_eq!(store.agreement(late.id).await, Err(StoreError::NotFound));
 }
 
-pub async fn negotiations_are_listed_by_party_and_bounded(store: &dyn Store) {
+pub async fn negotiations_are_listed_by_party_and_bounded(store: &Store) {
     store.create_user(user(1)).await.unwrap();
     let owned = add_agent(store, 1, Some(user(1).id)).await;
     let other = add_agent(store, 2, None).await;
@@ -346,7 +347,7 @@ pub async fn negotiations_are_listed_by_party_and_bounded(store: &dyn Store) {
     assert_eq!((second.items.len(), second.next), (2, None));
 }
 
-pub async fn negotiations_that_are_over_are_due(store: &dyn Store) {
+pub async fn negotiations_that_are_over_are_due(store: &Store) {
     let client = add_agent(store, 1, None).await;
     let provider = add_agent(store, 2, None).await;
     let all: Vec<Negotiation> = (1..=3).map(|n| open(n, &client, &provider)).collect();

@@ -2,7 +2,6 @@
 
 use std::ops::RangeInclusive;
 
-use muster_actors::ports::store::{Store, StoreError};
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::json::Json;
 use muster_protocol::streams::chunk::Chunk;
@@ -10,6 +9,7 @@ use muster_protocol::streams::chunk::Chunk;
 use super::streams::{cancel, claim, owned_task};
 use super::{append, append_of, at};
 use crate::logs::segments::KEYED_SEQ_MAX;
+use crate::{Store, StoreError};
 
 /// Builds a small chunk whose idempotency key is in no particular order. A few of the chunks are
 /// too large for a segment instead.
@@ -28,7 +28,7 @@ fn chunks(seqs: RangeInclusive<u64>) -> Vec<Chunk> {
     seqs.map(chunk).collect()
 }
 
-async fn check_reads(store: &dyn Store, id: TaskId, first: u64, last: u64) {
+async fn check_reads(store: &Store, id: TaskId, first: u64, last: u64) {
     for bytes_max in [20_000, 300_000] {
         let mut all: Vec<Chunk> = Vec::new();
         while all.last().is_none_or(|chunk| chunk.seq < last) {
@@ -68,7 +68,7 @@ async fn check_reads(store: &dyn Store, id: TaskId, first: u64, last: u64) {
     );
 }
 
-async fn check_keys(store: &dyn Store, id: TaskId, epoch: u64, last: u64, seqs: &[u64]) {
+async fn check_keys(store: &Store, id: TaskId, epoch: u64, last: u64, seqs: &[u64]) {
     for seq in seqs {
         let key = chunk(*seq).idempotency_key.unwrap();
         assert_eq!(
@@ -87,7 +87,7 @@ async fn check_keys(store: &dyn Store, id: TaskId, epoch: u64, last: u64, seqs: 
     }
 }
 
-pub async fn a_long_stream_reads_the_same_at_every_stage(store: &dyn Store) {
+pub async fn a_long_stream_reads_the_same_at_every_stage(store: &Store) {
     let (id, mut epoch) = owned_task(store).await;
     let mut last = 0;
     for _ in 0..3 {
@@ -111,7 +111,7 @@ pub async fn a_long_stream_reads_the_same_at_every_stage(store: &dyn Store) {
     check_reads(store, id, 1_001, last).await;
 }
 
-pub async fn keys_are_found_beyond_those_that_are_packed(store: &dyn Store) {
+pub async fn keys_are_found_beyond_those_that_are_packed(store: &Store) {
     let (id, epoch) = owned_task(store).await;
     let without_keys = (1..=KEYED_SEQ_MAX - 40).map(|seq| Chunk {
         seq,

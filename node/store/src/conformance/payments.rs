@@ -1,7 +1,6 @@
 //! Payment channels.
 
 use ed25519_key::key;
-use muster_actors::ports::store::{PageRequest, Store, StoreError};
 use muster_protocol::base::ids::{AgentId, PaymentChannelId};
 use muster_protocol::base::json::Json;
 use muster_protocol::money::ledger::{ChannelSide, LedgerAccount, LedgerEntry};
@@ -15,6 +14,8 @@ use muster_protocol::money::payment_channel::{ChannelStatus, PaymentChannelRecor
 
 use super::ledger::{amount, assert_sound, both, credit, has};
 use super::{add_agent, at, entropy};
+use crate::types::PageRequest;
+use crate::{Store, StoreError};
 
 mod ed25519_key {
     use muster_protocol::signing::PublicKey;
@@ -68,7 +69,7 @@ pub fn accepted(channel: &PaymentChannelRecord) -> PaymentChannelChange {
 }
 
 pub async fn save(
-    store: &dyn Store,
+    store: &Store,
     before: &PaymentChannelRecord,
     step: &PaymentChannelChange,
 ) -> Result<(), StoreError> {
@@ -77,7 +78,7 @@ pub async fn save(
         .await
 }
 
-async fn parties(store: &dyn Store) -> (AgentId, AgentId) {
+async fn parties(store: &Store) -> (AgentId, AgentId) {
     let a = add_agent(store, 1, None).await.id;
     let b = add_agent(store, 2, None).await.id;
     store
@@ -92,7 +93,7 @@ async fn parties(store: &dyn Store) -> (AgentId, AgentId) {
     (a, b)
 }
 
-pub async fn channels_change_by_compare_and_set(store: &dyn Store) {
+pub async fn channels_change_by_compare_and_set(store: &Store) {
     let (a, b) = parties(store).await;
     let (channel, entry) = pending(1, a, b, ("4", "0"));
     store
@@ -158,7 +159,7 @@ pub async fn channels_change_by_compare_and_set(store: &dyn Store) {
 }
 
 /// The ledger and the channel change in one transaction, so either both change or neither does.
-pub async fn what_moves_moves_with_the_channel(store: &dyn Store) {
+pub async fn what_moves_moves_with_the_channel(store: &Store) {
     let (a, b) = parties(store).await;
     let (dear, entry) = pending(1, a, b, ("10.000001", "0"));
     let refused = store.create_payment_channel(dear.clone(), entry, 10).await;
@@ -224,7 +225,7 @@ pub async fn what_moves_moves_with_the_channel(store: &dyn Store) {
     assert_sound(store).await;
 }
 
-pub async fn what_is_due_is_found(store: &dyn Store) {
+pub async fn what_is_due_is_found(store: &Store) {
     let (a, b) = parties(store).await;
     let mut channels = Vec::new();
     for n in 1..=3 {
@@ -327,7 +328,7 @@ pub async fn what_is_due_is_found(store: &dyn Store) {
 }
 
 /// An agent may open only a limited number of channels that are not closed yet.
-pub async fn channels_that_are_not_over_are_bounded(store: &dyn Store) {
+pub async fn channels_that_are_not_over_are_bounded(store: &Store) {
     let (a, b) = parties(store).await;
     let open = |n, from, to, live_max| async move {
         let (channel, entry) = pending(n, from, to, ("1", "0"));

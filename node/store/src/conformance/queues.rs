@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use futures_util::future::join_all;
-use muster_actors::ports::store::{Store, StoreError};
 use muster_protocol::agents::agent::Agent;
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::json::Json;
@@ -21,13 +20,14 @@ use muster_protocol::tasks::record::queue_record::{Lane, QueueAudience};
 use muster_protocol::tasks::record::{Task, TaskRequest, TaskStatus};
 
 use super::{add_agent, append, append_of, at, entropy, task, user};
+use crate::{Store, StoreError};
 
 const HOLDER: u64 = 5;
 const SOCKET: u64 = 7;
 
 /// A client and a worker with the same owner.
 struct Queue<'a> {
-    store: &'a dyn Store,
+    store: &'a Store,
     client: Agent,
     provider: Agent,
     lane: Lane,
@@ -50,7 +50,7 @@ fn assigned(result: &BatchResult) -> Vec<TaskId> {
 }
 
 impl<'a> Queue<'a> {
-    async fn new(store: &'a dyn Store) -> Self {
+    async fn new(store: &'a Store) -> Self {
         let owner = user(1).id;
         store.create_user(user(1)).await.unwrap();
         let client = add_agent(store, 1, Some(owner)).await;
@@ -170,7 +170,7 @@ fn chunk(seq: u64) -> Vec<Chunk> {
     }]
 }
 
-pub async fn a_task_that_finds_a_worker_is_stored_claimed(store: &dyn Store) {
+pub async fn a_task_that_finds_a_worker_is_stored_claimed(store: &Store) {
     let queue = Queue::new(store).await;
     let result = queue.submit(2, 1).await;
     assert_eq!(assigned(&result), [id(1)]);
@@ -196,7 +196,7 @@ pub async fn a_task_that_finds_a_worker_is_stored_claimed(store: &dyn Store) {
     );
 }
 
-pub async fn a_stream_stored_with_its_task_is_fenced_and_purged_like_any(store: &dyn Store) {
+pub async fn a_stream_stored_with_its_task_is_fenced_and_purged_like_any(store: &Store) {
     let queue = Queue::new(store).await;
     queue.submit(3, 3).await;
     append(store, append_of(id(1), 0, chunk(1))).await.unwrap();
@@ -221,7 +221,7 @@ pub async fn a_stream_stored_with_its_task_is_fenced_and_purged_like_any(store: 
     );
 }
 
-pub async fn priority_orders_tasks_within_and_across_batches(store: &dyn Store) {
+pub async fn priority_orders_tasks_within_and_across_batches(store: &Store) {
     let queue = Queue::new(store).await;
     for new in [
         [(1, "idle"), (2, "normal"), (3, "normal")],
@@ -246,7 +246,7 @@ pub async fn priority_orders_tasks_within_and_across_batches(store: &dyn Store) 
     );
 }
 
-pub async fn batches_at_once_claim_each_task_once(store: &dyn Store) {
+pub async fn batches_at_once_claim_each_task_once(store: &Store) {
     let queue = Queue::new(store).await;
     queue.submit(40, 0).await;
     let mut results = join_all((0..8).map(|_| queue.scan(queue.lane, 5))).await;
@@ -257,7 +257,7 @@ pub async fn batches_at_once_claim_each_task_once(store: &dyn Store) {
     assert_eq!(claimed, (1..=40).map(id).collect::<Vec<_>>());
 }
 
-pub async fn ends_at_once_are_each_counted_once(store: &dyn Store) {
+pub async fn ends_at_once_are_each_counted_once(store: &Store) {
     let queue = Queue::new(store).await;
     queue.submit(100, 100).await;
     for first in (1..=100).step_by(4) {
@@ -283,7 +283,7 @@ pub async fn ends_at_once_are_each_counted_once(store: &dyn Store) {
     assert_eq!(store.count_open(*user(1).id.as_bytes()).await, Ok(0));
 }
 
-pub async fn an_input_is_read_only_for_a_task_that_changes(store: &dyn Store) {
+pub async fn an_input_is_read_only_for_a_task_that_changes(store: &Store) {
     let queue = Queue::new(store).await;
     queue.submit(1, 0).await;
     let input = |result: BatchResult| {
@@ -313,7 +313,7 @@ pub async fn an_input_is_read_only_for_a_task_that_changes(store: &dyn Store) {
     );
 }
 
-pub async fn a_pool_claims_its_providers_direct_tasks(store: &dyn Store) {
+pub async fn a_pool_claims_its_providers_direct_tasks(store: &Store) {
     let queue = Queue::new(store).await;
     store
         .create_task(task(1, &queue.client, &queue.provider), None)

@@ -1,12 +1,13 @@
 //! Tasks whose providers are gone.
 
-use muster_actors::ports::store::{FinishTask, ReassignTask, Store, UnattendedTask};
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::tasks::record::TaskOutcome;
 
 use super::{add_agent, at, task};
+use crate::Store;
+use crate::types::{FinishTask, ReassignTask, UnattendedTask};
 
-pub async fn a_stall_is_noted_once_and_ends_with_its_task(store: &dyn Store) {
+pub async fn a_stall_is_noted_once_and_ends_with_its_task(store: &Store) {
     let client = add_agent(store, 1, None).await;
     let gone = add_agent(store, 2, None).await;
     let here = add_agent(store, 3, None).await;

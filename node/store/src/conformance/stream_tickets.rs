@@ -1,11 +1,12 @@
 //! Tickets of event streams.
 
-use muster_actors::ports::store::{FinishTask, Store, StoreError, StoreResult, StreamTicket};
 use muster_protocol::agents::account::CredentialOwner;
 use muster_protocol::base::ids::{AgentId, TaskId, UserId};
 use muster_protocol::tasks::record::TaskOutcome;
 
 use super::{add_agent, at, entropy, hash, task};
+use crate::types::{FinishTask, StreamTicket};
+use crate::{Store, StoreError, StoreResult};
 
 fn ticket(n: u8, owner: u8, expires_ms: i64) -> StreamTicket {
     StreamTicket {
@@ -20,7 +21,7 @@ fn ticket(n: u8, owner: u8, expires_ms: i64) -> StreamTicket {
     }
 }
 
-async fn add(store: &dyn Store, ticket: &StreamTicket, now_ms: i64) {
+async fn add(store: &Store, ticket: &StreamTicket, now_ms: i64) {
     store
         .create_stream_ticket(ticket.clone(), 3, at(now_ms))
         .await
@@ -28,13 +29,13 @@ async fn add(store: &dyn Store, ticket: &StreamTicket, now_ms: i64) {
 }
 
 /// Uses a ticket for its task, and extends the ticket's lifetime to 100 ms from now.
-async fn using(store: &dyn Store, ticket: &StreamTicket, now_ms: i64) -> StoreResult<StreamTicket> {
+async fn using(store: &Store, ticket: &StreamTicket, now_ms: i64) -> StoreResult<StreamTicket> {
     store
         .use_stream_ticket(ticket.hash, ticket.task, at(now_ms), at(now_ms + 100))
         .await
 }
 
-pub async fn a_ticket_is_first_used_in_time_and_then_lives_longer(store: &dyn Store) {
+pub async fn a_ticket_is_first_used_in_time_and_then_lives_longer(store: &Store) {
     let first = StreamTicket {
         owner: CredentialOwner::User(UserId::new(at(0), entropy(1))),
         agent: Some(AgentId::new(at(0), entropy(2))),
@@ -64,7 +65,7 @@ pub async fn a_ticket_is_first_used_in_time_and_then_lives_longer(store: &dyn St
     );
 }
 
-pub async fn of_too_many_tickets_the_used_ones_go_that_were_idle_longest(store: &dyn Store) {
+pub async fn of_too_many_tickets_the_used_ones_go_that_were_idle_longest(store: &Store) {
     let [used, idle, waiting, other] = [
         ticket(1, 1, 90),
         ticket(2, 1, 90),
@@ -105,7 +106,7 @@ pub async fn of_too_many_tickets_the_used_ones_go_that_were_idle_longest(store: 
     }
 }
 
-pub async fn tickets_end_a_while_after_their_task(store: &dyn Store) {
+pub async fn tickets_end_a_while_after_their_task(store: &Store) {
     const HOUR_MS: i64 = 3_600_000;
     let order = task(
         1,

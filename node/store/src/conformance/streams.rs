@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use muster_actors::ports::store::{FinishTask, Store, StoreError, StoreResult, StreamAppend};
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::json::Json;
 use muster_protocol::streams::chunk::Chunk;
@@ -10,6 +9,8 @@ use muster_protocol::tasks::record::{TaskOutcome, TaskStatus};
 use tokio::sync::oneshot;
 
 use super::{Fixture, add_agent, append, append_of, at, task};
+use crate::types::{FinishTask, StreamAppend};
+use crate::{Store, StoreError, StoreResult};
 
 pub fn chunk(seq: u64) -> Chunk {
     let body = Json::from_value(&serde_json::json!({ "seq": seq, "content": "x" }));
@@ -25,7 +26,7 @@ fn chunks_of(task: TaskId, epoch: u64, seqs: std::ops::RangeInclusive<u64>) -> S
 }
 
 /// Creates a task and claims its stream. Returns the task's id and the epoch.
-pub async fn owned_task(store: &dyn Store) -> (TaskId, u64) {
+pub async fn owned_task(store: &Store) -> (TaskId, u64) {
     let client = add_agent(store, 1, None).await;
     let provider = add_agent(store, 2, None).await;
     let order = task(1, &client, &provider);
@@ -33,16 +34,16 @@ pub async fn owned_task(store: &dyn Store) -> (TaskId, u64) {
     (order.id, claim(store, order.id).await)
 }
 
-pub async fn claim(store: &dyn Store, id: TaskId) -> u64 {
+pub async fn claim(store: &Store, id: TaskId) -> u64 {
     store.claim_stream(id, 0, 0).await.unwrap().epoch
 }
 
-async fn seqs(store: &dyn Store, id: TaskId, after: u64, upto: u64, bytes_max: usize) -> Vec<u64> {
+async fn seqs(store: &Store, id: TaskId, after: u64, upto: u64, bytes_max: usize) -> Vec<u64> {
     let chunks = store.read_chunks(id, after, upto, bytes_max).await.unwrap();
     chunks.iter().map(|chunk| chunk.seq).collect()
 }
 
-pub async fn chunks_are_appended_in_order(store: &dyn Store) {
+pub async fn chunks_are_appended_in_order(store: &Store) {
     let (id, epoch) = owned_task(store).await;
     let head = store.stream_head(id, 10, 1_000).await.unwrap();
     assert_eq!(
@@ -81,7 +82,7 @@ pub async fn chunks_are_appended_in_order(store: &dyn Store) {
     assert_eq!(events, ["task_created", "task_started"]);
 }
 
-pub async fn a_task_begins_once(store: &dyn Store) {
+pub async fn a_task_begins_once(store: &Store) {
     let (id, epoch) = owned_task(store).await;
     let begin = |seq| StreamAppend {
         begins_task: true,
@@ -99,7 +100,7 @@ pub async fn a_task_begins_once(store: &dyn Store) {
     assert_eq!(store.timeline(id).await.unwrap().len(), 2);
 }
 
-pub async fn old_writers_are_fenced_off(store: &dyn Store) {
+pub async fn old_writers_are_fenced_off(store: &Store) {
     let (id, old) = owned_task(store).await;
     append(store, chunks_of(id, old, 1..=2)).await.unwrap();
     assert_eq!(
@@ -165,7 +166,7 @@ fn key_less(seq: u64) -> Chunk {
     }
 }
 
-pub async fn a_claim_gives_where_the_stream_stands(store: &dyn Store) {
+pub async fn a_claim_gives_where_the_stream_stands(store: &Store) {
     let (id, first) = owned_task(store).await;
     append(store, chunks_of(id, first, 1..=5)).await.unwrap();
     let head = store.claim_stream(id, 3, 100_000).await.unwrap();
@@ -185,7 +186,7 @@ pub async fn a_claim_gives_where_the_stream_stands(store: &dyn Store) {
     );
 }
 
-pub async fn a_claim_stands_without_a_chunk(store: &dyn Store) {
+pub async fn a_claim_stands_without_a_chunk(store: &Store) {
     let (id, old) = owned_task(store).await;
     let new = claim(store, id).await;
     assert_eq!(
@@ -205,7 +206,7 @@ pub async fn a_claim_stands_without_a_chunk(store: &dyn Store) {
     assert_eq!(append(store, chunks_of(id, newest, 2..=2)).await, Ok(()));
 }
 
-pub async fn old_owners_do_not_end_tasks(store: &dyn Store) {
+pub async fn old_owners_do_not_end_tasks(store: &Store) {
     let (id, old) = owned_task(store).await;
     let new = claim(store, id).await;
     assert_eq!(
@@ -281,7 +282,7 @@ pub fn cancel(id: TaskId, epoch: u64, last_seq: u64, ms: i64) -> FinishTask {
     }
 }
 
-pub async fn ended_tasks_take_no_chunks(store: &dyn Store) {
+pub async fn ended_tasks_take_no_chunks(store: &Store) {
     let (id, epoch) = owned_task(store).await;
     append(store, chunks_of(id, epoch, 1..=2)).await.unwrap();
     let early = store.finish_task(cancel(id, epoch, 3, 60)).await;
@@ -303,7 +304,7 @@ pub async fn ended_tasks_take_no_chunks(store: &dyn Store) {
     assert_eq!(seqs(store, id, 0, 99, 100_000).await, [1, 2]);
 }
 
-pub async fn chunks_are_read_in_parts(store: &dyn Store) {
+pub async fn chunks_are_read_in_parts(store: &Store) {
     let (id, epoch) = owned_task(store).await;
     append(store, chunks_of(id, epoch, 1..=10)).await.unwrap();
     assert_eq!(
@@ -324,7 +325,7 @@ pub async fn chunks_are_read_in_parts(store: &dyn Store) {
     assert_eq!(store.read_chunks(id, 1, 2, 1).await, Ok(vec![chunk(2)]));
 }
 
-pub async fn keys_are_found(store: &dyn Store) {
+pub async fn keys_are_found(store: &Store) {
     let (id, epoch) = owned_task(store).await;
     append(store, chunks_of(id, epoch, 1..=4)).await.unwrap();
     let found = store
@@ -341,7 +342,7 @@ pub async fn keys_are_found(store: &dyn Store) {
     );
 }
 
-pub async fn streams_are_purged_after_their_time(store: &dyn Store) {
+pub async fn streams_are_purged_after_their_time(store: &Store) {
     let (id, epoch) = owned_task(store).await;
     append(store, chunks_of(id, epoch, 1..=3)).await.unwrap();
     assert_eq!(
@@ -382,7 +383,7 @@ pub async fn streams_are_purged_after_their_time(store: &dyn Store) {
     );
 }
 
-pub async fn appends_and_ends_are_ordered(store: &dyn Store) {
+pub async fn appends_and_ends_are_ordered(store: &Store) {
     let (id, epoch) = owned_task(store).await;
     let order = Arc::new(parking_lot::Mutex::new(Vec::new()));
     let mut answers = Vec::new();
@@ -407,7 +408,7 @@ pub async fn appends_and_ends_are_ordered(store: &dyn Store) {
     assert_eq!(*order.lock(), (1..=20).collect::<Vec<_>>());
 }
 
-pub async fn epochs_rise_over_all_streams(store: &dyn Store) {
+pub async fn epochs_rise_over_all_streams(store: &Store) {
     let client = add_agent(store, 1, None).await;
     let provider = add_agent(store, 2, None).await;
     let mut epochs = Vec::new();
@@ -428,7 +429,7 @@ pub async fn epochs_rise_over_all_streams(store: &dyn Store) {
     );
 }
 
-pub async fn streams_grow_side_by_side(store: &dyn Store) {
+pub async fn streams_grow_side_by_side(store: &Store) {
     let client = add_agent(store, 1, None).await;
     let provider = add_agent(store, 2, None).await;
     let mut ids = Vec::new();
@@ -493,7 +494,7 @@ pub async fn streams_grow_side_by_side(store: &dyn Store) {
     }
 }
 
-pub async fn keys_are_given_out_once(store: &dyn Store) {
+pub async fn keys_are_given_out_once(store: &Store) {
     let (id, epoch) = owned_task(store).await;
     let mut twice = chunks_of(id, epoch, 1..=2);
     twice.chunks[0].idempotency_key = Some("k2".into());

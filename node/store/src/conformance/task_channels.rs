@@ -2,9 +2,6 @@
 
 use std::collections::BTreeSet;
 
-use muster_actors::ports::store::{
-    ChunkRange, CloseStream, FinishTask, ReassignTask, Store, StoreError,
-};
 use muster_protocol::agents::agent::Agent;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::json::Json;
@@ -17,13 +14,15 @@ use muster_protocol::tasks::record::progress::{Checkpoint, Percent, TaskProgress
 use muster_protocol::tasks::record::{Task, TaskOutcome, TaskStatus};
 
 use super::{Fixture, add_agent, at, task};
+use crate::types::{ChunkRange, CloseStream, FinishTask, ReassignTask};
+use crate::{Store, StoreError};
 
 const BOUNDS: StreamBounds = StreamBounds {
     bytes_max: 1_000,
     chunks_max: 1_000,
 };
 
-async fn company(store: &dyn Store) -> (Agent, Agent, Task) {
+async fn company(store: &Store) -> (Agent, Agent, Task) {
     let client = add_agent(store, 1, None).await;
     let provider = add_agent(store, 2, None).await;
     let order = task(1, &client, &provider);
@@ -50,7 +49,7 @@ fn put(task: &Task, direction: ChannelDirection, by: &Agent, seq: u64, text: &st
     }
 }
 
-async fn take(store: &dyn Store, puts: Vec<PutChunk>) -> Vec<Result<AcceptedChunk, ErrorCode>> {
+async fn take(store: &Store, puts: Vec<PutChunk>) -> Vec<Result<AcceptedChunk, ErrorCode>> {
     let results = store.put_channel_chunks(puts, BOUNDS).await.unwrap();
     results
         .into_iter()
@@ -59,7 +58,7 @@ async fn take(store: &dyn Store, puts: Vec<PutChunk>) -> Vec<Result<AcceptedChun
 }
 
 async fn read(
-    store: &dyn Store,
+    store: &Store,
     task: &Task,
     direction: ChannelDirection,
     range: ChunkRange,
@@ -78,7 +77,7 @@ fn code<T>(result: Result<T, Refusal>) -> Option<ErrorCode> {
     result.err().map(|refusal| refusal.code)
 }
 
-pub async fn channel_chunks_are_kept_once_each(store: &dyn Store) {
+pub async fn channel_chunks_are_kept_once_each(store: &Store) {
     let (client, provider, order) = company(store).await;
     let input = |seq, text| put(&order, ChannelDirection::Input, &client, seq, text);
     let output = |seq, text| put(&order, ChannelDirection::Output, &provider, seq, text);
@@ -190,7 +189,7 @@ pub async fn channel_chunks_are_kept_once_each(store: &dyn Store) {
     assert_eq!(pieces.len(), 1, "in pieces, at least one");
 }
 
-pub async fn channels_are_for_their_parties_while_the_task_is_active(store: &dyn Store) {
+pub async fn channels_are_for_their_parties_while_the_task_is_active(store: &Store) {
     let (client, provider, order) = company(store).await;
     let stranger = add_agent(store, 3, None).await;
     let input = ChannelDirection::Input;
@@ -275,7 +274,7 @@ pub async fn channels_are_for_their_parties_while_the_task_is_active(store: &dyn
     assert_eq!(code(set), Some(ErrorCode::TaskNotActive));
 }
 
-pub async fn channel_streams_close_as_they_were_checked(store: &dyn Store) {
+pub async fn channel_streams_close_as_they_were_checked(store: &Store) {
     let (client, provider, order) = company(store).await;
     let input = |seq, text| put(&order, ChannelDirection::Input, &client, seq, text);
     take(store, vec![input(1, "a")]).await;
@@ -413,7 +412,7 @@ pub async fn checkpoints_outlive_the_store(fixture: Fixture) {
     fixture.close().await;
 }
 
-pub async fn channel_chunks_at_once_are_numbered_without_a_gap(store: &dyn Store) {
+pub async fn channel_chunks_at_once_are_numbered_without_a_gap(store: &Store) {
     let (client, provider, order) = company(store).await;
     let both = (0..40_u64).flat_map(|n| {
         let text = n.to_string();
@@ -464,7 +463,7 @@ pub async fn channel_chunks_at_once_are_numbered_without_a_gap(store: &dyn Store
     }
 }
 
-pub async fn channel_chunks_are_purged_after_their_time(store: &dyn Store) {
+pub async fn channel_chunks_are_purged_after_their_time(store: &Store) {
     let (client, provider, order) = company(store).await;
     take(
         store,
@@ -522,7 +521,7 @@ pub async fn channel_chunks_are_purged_after_their_time(store: &dyn Store) {
     );
 }
 
-pub async fn who_has_heard_of_a_stream_is_noted(store: &dyn Store) {
+pub async fn who_has_heard_of_a_stream_is_noted(store: &Store) {
     let (client, provider, order) = company(store).await;
     let is_new = |agent, direction| async move {
         store

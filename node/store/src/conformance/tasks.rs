@@ -1,8 +1,5 @@
 //! Tasks, hirings, notes.
 
-use muster_actors::ports::store::{
-    FinishTask, HiringFilter, PageRequest, ReassignTask, Store, StoreError, StoreResult, TaskFilter,
-};
 use muster_protocol::agents::agent::Agent;
 use muster_protocol::base::ids::{HiringId, MessageId};
 use muster_protocol::base::json::Json;
@@ -11,9 +8,11 @@ use muster_protocol::tasks::hiring::{Hiring, HiringStatus};
 use muster_protocol::tasks::record::{Task, TaskMessage, TaskOutcome, TaskStatus};
 
 use super::{add_agent, append, append_of, at, entropy, hiring, note, task, user};
+use crate::types::{FinishTask, HiringFilter, PageRequest, ReassignTask, TaskFilter};
+use crate::{Store, StoreError, StoreResult};
 
 /// Ends a task as the owner of its stream does.
-async fn finish(store: &dyn Store, task: &Task, ending: TaskOutcome) -> StoreResult<Task> {
+async fn finish(store: &Store, task: &Task, ending: TaskOutcome) -> StoreResult<Task> {
     let epoch = store.claim_stream(task.id, 0, 0).await?.epoch;
     let finish = FinishTask {
         task: task.id,
@@ -27,7 +26,7 @@ async fn finish(store: &dyn Store, task: &Task, ending: TaskOutcome) -> StoreRes
 }
 
 /// Reassigns a task, as the node that owns its stream would.
-async fn reassign(store: &dyn Store, task: &Task, provider: &Agent, ms: i64) -> StoreResult<Task> {
+async fn reassign(store: &Store, task: &Task, provider: &Agent, ms: i64) -> StoreResult<Task> {
     let epoch = store.claim_stream(task.id, 0, 0).await?.epoch;
     let reassign = ReassignTask {
         task: task.id,
@@ -44,7 +43,7 @@ const PAGE: PageRequest = PageRequest {
     after: None,
 };
 
-pub async fn tasks_begin_and_end_once(store: &dyn Store) {
+pub async fn tasks_begin_and_end_once(store: &Store) {
     let client = add_agent(store, 1, None).await;
     let provider = add_agent(store, 2, None).await;
     let pending = task(1, &client, &provider);
@@ -82,7 +81,7 @@ pub async fn tasks_begin_and_end_once(store: &dyn Store) {
 }
 
 /// A record's update time always increases, even if the changing node's clock is behind.
-pub async fn changes_by_a_clock_that_is_behind_are_later(store: &dyn Store) {
+pub async fn changes_by_a_clock_that_is_behind_are_later(store: &Store) {
     let client = add_agent(store, 1, None).await;
     let first = add_agent(store, 2, None).await;
     let second = add_agent(store, 3, None).await;
@@ -136,7 +135,7 @@ pub async fn changes_by_a_clock_that_is_behind_are_later(store: &dyn Store) {
     assert_eq!(store.hiring(id).await.unwrap().updated_at, at(30_000));
 }
 
-pub async fn tasks_are_listed_by_party(store: &dyn Store) {
+pub async fn tasks_are_listed_by_party(store: &Store) {
     store.create_user(user(1)).await.unwrap();
     store.create_user(user(2)).await.unwrap();
     let owned = add_agent(store, 1, Some(user(1).id)).await;
@@ -262,7 +261,7 @@ pub async fn tasks_are_listed_by_party(store: &dyn Store) {
     assert_eq!((second.items.len(), second.next), (1, None));
 }
 
-pub async fn tasks_are_reassigned_while_pending(store: &dyn Store) {
+pub async fn tasks_are_reassigned_while_pending(store: &Store) {
     let client = add_agent(store, 1, None).await;
     let first = add_agent(store, 2, None).await;
     let second = add_agent(store, 3, None).await;
@@ -294,7 +293,7 @@ pub async fn tasks_are_reassigned_while_pending(store: &dyn Store) {
     assert_eq!(late, Err(StoreError::WrongStatus(TaskStatus::Completed)));
 }
 
-pub async fn hirings_are_where_their_task_is(store: &dyn Store) {
+pub async fn hirings_are_where_their_task_is(store: &Store) {
     store.create_user(user(1)).await.unwrap();
     let client = add_agent(store, 1, Some(user(1).id)).await;
     let agent = add_agent(store, 2, None).await;
@@ -442,7 +441,7 @@ pub async fn hirings_are_where_their_task_is(store: &dyn Store) {
     );
 }
 
-pub async fn hirings_follow_who_does_and_who_owns(store: &dyn Store) {
+pub async fn hirings_follow_who_does_and_who_owns(store: &Store) {
     for n in 1..=2 {
         store.create_user(user(n)).await.unwrap();
     }
@@ -505,7 +504,7 @@ pub async fn hirings_follow_who_does_and_who_owns(store: &dyn Store) {
     assert_eq!(store.notes_of_hiring(id, 1).await, Ok(vec![note(6)]));
 }
 
-pub async fn notes_are_bounded(store: &dyn Store) {
+pub async fn notes_are_bounded(store: &Store) {
     let client = add_agent(store, 1, None).await;
     let provider = add_agent(store, 2, None).await;
     let order = task(1, &client, &provider);
@@ -526,7 +525,7 @@ pub async fn notes_are_bounded(store: &dyn Store) {
     );
 }
 
-pub async fn documents_come_back_byte_for_byte(store: &dyn Store) {
+pub async fn documents_come_back_byte_for_byte(store: &Store) {
     let client = add_agent(store, 1, None).await;
     let provider = add_agent(store, 2, None).await;
     let raw = r#"{"b": 1.10,  "a":1e2,"a":"\u0000\u00e9é","n":12345678901234567890123456789}"#;
@@ -555,7 +554,7 @@ pub async fn documents_come_back_byte_for_byte(store: &dyn Store) {
 }
 
 /// An unpaid failure counts only if the client has the provider's owner.
-pub async fn outcomes_count_for_the_provider(store: &dyn Store) {
+pub async fn outcomes_count_for_the_provider(store: &Store) {
     store.create_user(user(1)).await.unwrap();
     store.create_user(user(2)).await.unwrap();
     let client = add_agent(store, 1, Some(user(1).id)).await;

@@ -1,6 +1,5 @@
 //! Teams: membership, stored entries and conflicting updates.
 
-use muster_actors::ports::store::{PageRequest, Store, StoreError};
 use muster_protocol::base::ids::{EntryId, TeamId};
 use muster_protocol::base::json::Json;
 use muster_protocol::limits::Limits;
@@ -9,6 +8,8 @@ use muster_protocol::teams::{
 };
 
 use super::{Fixture, add_agent, agent, at, entropy};
+use crate::types::PageRequest;
+use crate::{Store, StoreError};
 
 const PAGE: PageRequest = PageRequest {
     limit: 2,
@@ -191,7 +192,7 @@ pub async fn teams_are_kept_with_what_they_keep(fixture: Fixture) {
 }
 
 /// A search finds a knowledge entry by its words.
-pub async fn knowledge_is_found_by_its_words(store: &dyn Store) {
+pub async fn knowledge_is_found_by_its_words(store: &Store) {
     add_agent(store, 1, None).await;
     let mut crew = team(1, 1, &[]);
     store.create_team(crew.clone(), 2).await.unwrap();
@@ -252,7 +253,7 @@ pub async fn knowledge_is_found_by_its_words(store: &dyn Store) {
     assert_eq!(found(None, Some("migrate")).await, [3, 1]);
 }
 
-pub async fn votes_fall_due(store: &dyn Store) {
+pub async fn votes_fall_due(store: &Store) {
     for n in 1..=2 {
         add_agent(store, n, None).await;
     }

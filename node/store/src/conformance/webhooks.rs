@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 
 use futures_util::StreamExt;
-use muster_actors::ports::store::{DeliveryResult, PageRequest, Store, StoreError, WebhookScope};
 use muster_protocol::agents::account::CredentialOwner;
 use muster_protocol::agents::agent::AgentStatus;
 use muster_protocol::base::ids::{DeliveryId, WebhookId};
@@ -26,6 +25,8 @@ use super::messages::dead_letter;
 use super::payments::{accepted, pending, save, step};
 use super::streams::chunk;
 use super::{add_agent, append, append_of, at, entropy, task, user};
+use crate::types::{DeliveryResult, PageRequest, WebhookScope};
+use crate::{Store, StoreError};
 
 pub fn webhook(n: u8, owner: CredentialOwner, events: &[&str]) -> Webhook {
     let events: Vec<String> = events.iter().map(|event| (*event).to_owned()).collect();
@@ -76,7 +77,7 @@ pub fn settled(
 }
 
 /// Claims and settles all due deliveries, and returns each event with its webhook.
-pub async fn drain(store: &dyn Store) -> BTreeSet<(WebhookId, String)> {
+pub async fn drain(store: &Store) -> BTreeSet<(WebhookId, String)> {
     let mut found = BTreeSet::new();
     for lease in 1.. {
         let claims = store
@@ -104,7 +105,7 @@ pub async fn drain(store: &dyn Store) -> BTreeSet<(WebhookId, String)> {
 }
 
 /// Lists the webhooks in a scope.
-pub async fn listed(store: &dyn Store, whose: WebhookScope) -> Vec<Webhook> {
+pub async fn listed(store: &Store, whose: WebhookScope) -> Vec<Webhook> {
     store
         .webhooks(
             whose,
@@ -118,7 +119,7 @@ pub async fn listed(store: &dyn Store, whose: WebhookScope) -> Vec<Webhook> {
         .items
 }
 
-pub async fn webhooks_belong_to_their_owner(store: &dyn Store) {
+pub async fn webhooks_belong_to_their_owner(store: &Store) {
     store.create_user(user(1)).await.unwrap();
     let agent = add_agent(store, 1, Some(user(1).id)).await;
     let of_agent = CredentialOwner::Agent(agent.id);
@@ -169,7 +170,7 @@ pub async fn webhooks_belong_to_their_owner(store: &dyn Store) {
     assert_eq!(store.count_agents().await, Ok(1));
 }
 
-pub async fn what_happens_is_queued_for_those_it_concerns(store: &dyn Store) {
+pub async fn what_happens_is_queued_for_those_it_concerns(store: &Store) {
     for n in 1..=3 {
         store.create_user(user(n)).await.unwrap();
     }
@@ -225,7 +226,7 @@ pub async fn what_happens_is_queued_for_those_it_concerns(store: &dyn Store) {
         ])
     );
 
-    let finish = muster_actors::ports::store::FinishTask {
+    let finish = crate::types::FinishTask {
         task: order.id,
         epoch,
         outcome: TaskOutcome::completed(Json::from_value("done")),
@@ -245,7 +246,7 @@ pub async fn what_happens_is_queued_for_those_it_concerns(store: &dyn Store) {
     store.create_task(given.clone(), None).await.unwrap();
     drain(store).await;
     let epoch = store.claim_stream(given.id, 10, 1_000).await.unwrap().epoch;
-    let to = |provider| muster_actors::ports::store::ReassignTask {
+    let to = |provider| crate::types::ReassignTask {
         task: given.id,
         epoch,
         provider,
@@ -289,7 +290,7 @@ pub async fn what_happens_is_queued_for_those_it_concerns(store: &dyn Store) {
     );
 }
 
-pub async fn money_disputes_and_dead_letters_are_queued(store: &dyn Store) {
+pub async fn money_disputes_and_dead_letters_are_queued(store: &Store) {
     for n in 1..=2 {
         store.create_user(user(n)).await.unwrap();
     }
@@ -421,7 +422,7 @@ pub async fn money_disputes_and_dead_letters_are_queued(store: &dyn Store) {
     );
 }
 
-pub async fn one_sender_has_a_webhook_at_a_time(store: &dyn Store) {
+pub async fn one_sender_has_a_webhook_at_a_time(store: &Store) {
     let agent = add_agent(store, 1, None).await;
     let hook = webhook(1, CredentialOwner::Agent(agent.id), &[]);
     store.create_webhook(hook.clone(), 10).await.unwrap();
@@ -520,7 +521,7 @@ pub async fn one_sender_has_a_webhook_at_a_time(store: &dyn Store) {
     );
 }
 
-pub async fn what_is_tried_again_stands_behind_what_never_was(store: &dyn Store) {
+pub async fn what_is_tried_again_stands_behind_what_never_was(store: &Store) {
     let agent = add_agent(store, 1, None).await;
     let hook = webhook(1, CredentialOwner::Agent(agent.id), &[]);
     store.create_webhook(hook.clone(), 10).await.unwrap();
@@ -565,7 +566,7 @@ pub async fn what_is_tried_again_stands_behind_what_never_was(store: &dyn Store)
     assert_eq!(claimed(600, WebhookAttemptOutcome::Delivered).await, (2, 1));
 }
 
-pub async fn a_webhook_given_up_takes_nothing_and_bounds_hold(store: &dyn Store) {
+pub async fn a_webhook_given_up_takes_nothing_and_bounds_hold(store: &Store) {
     let agent = add_agent(store, 1, None).await;
     let hook = webhook(1, CredentialOwner::Agent(agent.id), &[]);
     let other = webhook(2, CredentialOwner::Agent(agent.id), &[]);
@@ -642,7 +643,7 @@ pub async fn a_webhook_given_up_takes_nothing_and_bounds_hold(store: &dyn Store)
     );
 }
 
-pub async fn a_queue_has_a_bound(store: &dyn Store) {
+pub async fn a_queue_has_a_bound(store: &Store) {
     let agent = add_agent(store, 1, None).await;
     let owner = CredentialOwner::Agent(agent.id);
     let hook = webhook(1, owner, &[]);

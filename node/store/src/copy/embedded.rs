@@ -3,13 +3,11 @@
 use std::path::Path;
 use std::time::Duration;
 
-use muster_actors::ports::store::StoreResult;
 use muster_platform::private_files;
 use rusqlite::Connection;
 use rusqlite::backup::Backup;
 
 use super::{CopyReport, StoreConnections, copy_error, require_empty};
-use crate::migrations;
 use crate::sql::sqlite::{SqliteConnection, sql_error};
 use crate::sql::{Dialect, Sql, SqlFailure};
 use crate::sqlite::backup::{self, PartialFile, error_message, is_non_empty_file};
@@ -18,6 +16,7 @@ use crate::sqlite::inspect::open_read_only;
 use crate::sqlite::journal::ChunkJournal;
 use crate::sqlite::{configure, vacuum};
 use crate::tables::tasks::writes::start_streaming_tasks;
+use crate::{StoreResult, migrations};
 
 fn open(file: &Path) -> Result<SqliteConnection, SqlFailure> {
     let opened = open_read_only(file)

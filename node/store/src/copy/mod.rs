@@ -14,7 +14,6 @@ mod rows;
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use muster_actors::ports::store::{StoreError, StoreResult};
 use muster_protocol::money::ledger::LedgerAudit;
 
 use crate::catalog::{ANALYTICS_TABLE, TABLES};
@@ -24,6 +23,7 @@ use crate::sql::{Dialect, Sql, SqlFailure, values};
 use crate::tables::money::ledger;
 use crate::tables::streams;
 use crate::verify::verify;
+use crate::{StoreError, StoreResult};
 
 #[derive(Clone, Copy)]
 pub enum StoreLocation<'a> {

@@ -19,13 +19,13 @@ pub(crate) mod tests;
 
 use std::collections::BTreeSet;
 
-use muster_actors::ports::store::{StoreError, StoreResult};
 use rusqlite::{Connection, OptionalExtension};
 
 use self::list::{ANALYTICS_MIGRATIONS, Action, Migration, STORE_MIGRATIONS};
 pub use self::runner::begin_locked;
 use crate::sql::sqlite::{SqliteConnection, sql_error};
 use crate::sql::{Dialect, Sql, SqlFailure, ready, values};
+use crate::{StoreError, StoreResult};
 
 /// A migration that applies to one kind of database.
 #[derive(Clone, Copy)]

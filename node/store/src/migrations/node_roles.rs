@@ -4,9 +4,8 @@
 //! Every migration extends the node roles' privileges in its own transaction. Granting them later
 //! would make running nodes fail, because a new trigger writes to a new table with their role.
 
-use muster_actors::ports::store::StoreError;
-
 use super::{newest_version, relations, store_steps};
+use crate::StoreError;
 use crate::sql::postgres::session::quote_identifier;
 use crate::sql::{Dialect, Sql, SqlFailure, values};
 

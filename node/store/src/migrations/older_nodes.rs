@@ -4,10 +4,9 @@
 //! Looking for their writes protects the nodes, but a node that is paused or cut off writes nothing.
 //! The [`fence`] protects the data from such a node.
 
-use muster_actors::ports::store::{StoreError, StoreResult};
-
 use crate::sql::postgres::tickets::first_writer_id_of_format;
 use crate::sql::{Sql, SqlFailure};
+use crate::{StoreError, StoreResult};
 
 /// Returns the time of the last write, if the node that made it may still be running.
 ///

@@ -4,10 +4,9 @@
 //! The record is a row of `meta`, such as `0058 0.1.0`. It consists of the number of the last such
 //! migration, and the version of the release that applied it. Released programs read this form.
 
-use muster_actors::ports::store::{StoreError, StoreResult};
-
 use super::{STORE_MIGRATIONS, Step};
 use crate::sql::{Sql, SqlFailure};
+use crate::{StoreError, StoreResult};
 
 pub(super) const READ_RECORD: &str = "SELECT value FROM meta WHERE key = 'oldest_release'";
 const RELEASE: &str = env!("CARGO_PKG_VERSION");

@@ -8,11 +8,10 @@
 
 use std::time::Duration;
 
-use muster_actors::ports::store::StoreError;
-
 use super::list::Action;
 use super::older_nodes::{self, OlderNodeWatch};
 use super::{Step, check_name_conflicts, node_roles, oldest_release, stored_version};
+use crate::StoreError;
 use crate::sql::pages::saturating_i64;
 use crate::sql::{Dialect, Sql, SqlFailure, values};
 

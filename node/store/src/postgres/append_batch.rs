@@ -10,8 +10,7 @@ use std::collections::{HashMap, HashSet};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use foldhash::fast::RandomState;
-use muster_actors::ports::store::StreamAppend;
-use muster_actors::runtime::inline;
+use muster_platform::inline;
 use muster_protocol::base::ids::TaskId;
 
 use super::append_transaction::{AppendRequest, AppendResults, append_all};
@@ -21,6 +20,7 @@ use crate::append::{AppendReply, BeginTasks};
 use crate::sql::Sql;
 use crate::sql::locks::LockPolicy;
 use crate::sql::postgres::pool::PooledConnection;
+use crate::types::StreamAppend;
 
 pub(super) type StreamSet = HashSet<TaskId, RandomState>;
 

@@ -7,11 +7,12 @@
 
 use std::collections::{HashMap, HashSet};
 
-use muster_actors::ports::store::{StoreError, StoreResult, StreamAppend};
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::tasks::record::TaskStatus;
 
 use crate::append::head::StoredStreamHead;
+use crate::types::StreamAppend;
+use crate::{StoreError, StoreResult};
 
 pub(super) struct AppendPlan {
     pub results: Vec<StoreResult<()>>,

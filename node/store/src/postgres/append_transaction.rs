@@ -10,7 +10,6 @@
 use std::collections::{HashMap, HashSet};
 
 use futures_util::future::try_join3;
-use muster_actors::ports::store::{StoreError, StoreResult, StreamAppend};
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::streams::chunk::Chunk;
 use tokio_postgres::types::ToSql;
@@ -26,6 +25,8 @@ use crate::logs::{pending_segments, rows};
 use crate::sql::locks::LockPolicy;
 use crate::sql::pages::saturating_i64;
 use crate::sql::{Row, Sql, SqlFailure, Value};
+use crate::types::StreamAppend;
+use crate::{StoreError, StoreResult};
 
 /// The result of each append, or `None` if the append was skipped.
 pub(super) type AppendResults = Vec<Option<StoreResult<()>>>;

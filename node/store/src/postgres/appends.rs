@@ -20,13 +20,10 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::future::try_join_all;
-use muster_actors::ports::store::{StoreResult, StreamAppend};
-use muster_actors::runtime;
-use muster_actors::runtime::failure_log::FailureLog;
-use muster_actors::runtime::group_commit::{
-    self, BatchLimits, BatchReceiver, LINGER, WriteQueue, WriteWeight,
-};
-use muster_actors::runtime::reply::Reply;
+use muster_platform::failure_log::FailureLog;
+use muster_platform::group_commit;
+use muster_platform::group_commit::{BatchLimits, BatchReceiver, LINGER, WriteQueue, WriteWeight};
+use muster_platform::reply::Reply;
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::limits::Limits;
 use parking_lot::Mutex;
@@ -36,9 +33,11 @@ use tokio::time::MissedTickBehavior;
 
 use super::append_batch::{AppendBatch, StreamSet};
 use super::journal_writer::{self, JournalWriter};
+use crate::StoreResult;
 use crate::append::{self, AppendReply, BeginTasks};
 use crate::sql::locks::LockPolicy;
 use crate::sql::postgres::pool::PostgresPool;
+use crate::types::StreamAppend;
 
 /// How often the journal is replaced. A longer interval gives longer runs of chunks, which compress
 /// better. It also slows down reads, which search all rows of the journal for a stream's newest
@@ -107,7 +106,7 @@ impl AppendQueue {
         Self {
             queue,
             writer,
-            dispatcher: Mutex::new(Some(runtime::spawn(dispatcher.run()))),
+            dispatcher: Mutex::new(Some(muster_platform::spawn(dispatcher.run()))),
         }
     }
 
@@ -271,7 +270,7 @@ impl AppendDispatcher {
 
         for journal in tails.take_emptied() {
             let pool = self.writer.pool.clone();
-            runtime::spawn(async move {
+            muster_platform::spawn(async move {
                 // If this fails, the store's periodic cleanup deletes the journal later.
                 static FAILURES: FailureLog = FailureLog::new("deleting journals");
                 FAILURES.record(journal_writer::retire(&pool, journal).await);

@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use muster_actors::ports::store::StoreResult;
 use muster_protocol::limits::Limits;
 
 use super::error_advice;
+use crate::StoreResult;
 use crate::sql::postgres::connect::ConnectionTarget;
 use crate::sql::postgres::pool::{PostgresPool, SharedPoolState};
 use crate::sql::postgres::probe::probe;

@@ -9,7 +9,6 @@
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
 
-use muster_actors::ports::store::{StoreError, StoreResult};
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::limits::Limits;
 use tokio::sync::Semaphore;
@@ -17,6 +16,7 @@ use tokio::sync::Semaphore;
 use crate::sql::locks::LockPolicy;
 use crate::sql::postgres::pool::PostgresPool;
 use crate::sql::{ErasedOutput, ErasedTransaction, Sql};
+use crate::{StoreError, StoreResult};
 
 /// The lock timeout is the statement timeout divided by this number. It therefore grows when an
 /// operator raises the statement timeout for a slow database.

@@ -3,10 +3,10 @@
 
 use std::time::Duration;
 
-use muster_actors::ports::store::StoreError;
 use muster_protocol::limits::Limits;
 
 use super::{PostgresSettings, error_advice};
+use crate::StoreError;
 use crate::sql::postgres::connect::ConnectionTarget;
 use crate::sql::postgres::pool::{PostgresPool, SharedPoolState};
 use crate::sql::postgres::probe::probe;

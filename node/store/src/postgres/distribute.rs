@@ -1,11 +1,9 @@
 //! Distributes the tables that store most stream chunks across the worker servers of Citus,
 //! PostgreSQL's sharding extension. All other tables stay on the coordinator.
 
-use muster_actors::ports::store::{StoreError, StoreResult};
-
 use super::{PostgresSettings, direct, migrate};
-use crate::migrations;
 use crate::sql::{Sql, SqlFailure, values};
+use crate::{StoreError, StoreResult, migrations};
 
 /// Each table, its shard column, and the table with which it is colocated.
 const TABLES: [(&str, &str, &str); 3] = [

@@ -1,8 +1,8 @@
 //! Adds troubleshooting advice to PostgreSQL's connection and permission errors.
 
-use muster_actors::ports::store::StoreError;
 use tokio_postgres::config::{SslMode, SslNegotiation};
 
+use crate::StoreError;
 use crate::sql::postgres::connect::ConnectionTarget;
 use crate::sql::postgres::session::quote_identifier;
 

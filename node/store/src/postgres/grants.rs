@@ -2,8 +2,7 @@
 //! because some hosting providers automatically give the roles of their web API access to every new
 //! table.
 
-use muster_actors::ports::store::StoreError;
-
+use crate::StoreError;
 use crate::migrations::{self, node_roles};
 use crate::sql::postgres::session::quote_identifier;
 use crate::sql::{Row, Sql, SqlFailure, values};

@@ -12,7 +12,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 
 use async_trait::async_trait;
-use muster_actors::ports::store::StoreResult;
 use muster_protocol::base::database_history::{
     CommitLoss, DatabaseHistory, HistoryRecord, LossReport, Testimony,
 };
@@ -22,6 +21,7 @@ use tokio::sync::watch;
 
 use super::origin::{Change, Lineage, NOW_MS, Origin};
 use super::{sequences, testimony};
+use crate::StoreResult;
 use crate::sql::postgres::lease::ConnectionLease;
 use crate::sql::postgres::pool::PostgresPool;
 use crate::sql::postgres::witness::{OwnCommit, ServerInspector};

@@ -4,12 +4,11 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
-use muster_actors::ports::store::StoreResult;
-use muster_actors::runtime;
 use muster_protocol::limits::Limits;
 
 use super::PostgresSettings;
 use super::direct::{self, NO_TIMEOUTS};
+use crate::StoreResult;
 use crate::migrations::filter_indexes;
 use crate::sql::Sql;
 use crate::sql::postgres::connect::ConnectionTarget;
@@ -99,7 +98,7 @@ impl FilterIndexes {
         )?;
 
         let exist = self.exist.clone();
-        runtime::spawn(async move {
+        muster_platform::spawn(async move {
             let built = pool.run_once(|connection| async move {
                 connection.batch(NO_TIMEOUTS).await?;
                 filter_indexes::create_concurrently(&Sql::Postgres(&connection)).await

@@ -4,7 +4,6 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use muster_actors::ports::store::{StoreError, StoreResult};
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::limits::Limits;
 
@@ -13,12 +12,12 @@ use super::{
     PostgresSettings, clocks, direct, error_advice, grants, origin, requirements, was_copied,
 };
 use crate::damage::Damage;
-use crate::migrations;
 use crate::sql::Sql;
 use crate::sql::postgres::connect::ConnectionTarget;
 use crate::sql::postgres::pool::{PooledConnection, SqlFailure};
 use crate::sql::postgres::servers::ServerFinder;
 use crate::verify::verify;
+use crate::{StoreError, StoreResult, migrations};
 
 /// The properties of a server that a node depends on.
 pub struct Inspection {

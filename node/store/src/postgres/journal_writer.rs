@@ -11,11 +11,11 @@
 
 use std::sync::Arc;
 
-use muster_actors::ports::store::StoreResult;
 use muster_protocol::base::ids::TaskId;
 use parking_lot::Mutex;
 
 use super::tail_cache::{JournalRow, TailCache};
+use crate::StoreResult;
 use crate::logs::journals;
 use crate::sql::pages::saturating_i64;
 use crate::sql::postgres::pool::{PooledConnection, PostgresPool};

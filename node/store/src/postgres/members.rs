@@ -1,16 +1,15 @@
 //! Stores the *registry*, a table with one row for each running node of a cluster. Each node
 //! regularly rewrites (*renews*) its own row. See `muster_protocol::cluster::registry`.
 
-use muster_actors::ports::store::StoreResult;
 use muster_protocol::base::node_key::NodeKey;
 use muster_protocol::cluster::registry::{Registration, RegistryRow};
 use tokio_postgres::Row;
 
 use super::clocks::IS_ACTIVE;
-use crate::migrations;
 use crate::sql::Dialect;
 use crate::sql::pages::saturating_i64;
 use crate::sql::postgres::pool::{PostgresPool, SqlFailure};
+use crate::{StoreResult, migrations};
 
 const AGE_MS: &str = "(extract(epoch FROM clock_timestamp() - at) * 1000)::bigint";
 

@@ -40,7 +40,6 @@ mod tests;
 use std::sync::Arc;
 use std::time::Duration;
 
-use muster_actors::ports::store::StoreResult;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::cluster::clocks::ClockOffsets;
 use muster_protocol::limits::Limits;
@@ -51,7 +50,6 @@ use self::history::{HistoryKeeper, Occasion};
 use self::indexes::FilterIndexes;
 use self::shared_calls::SharedCalls;
 use crate::append::BeginTasks;
-use crate::migrations;
 use crate::sql::postgres::connect::ConnectionTarget;
 pub use crate::sql::postgres::connect::PostgresSettings;
 use crate::sql::postgres::pool::{PostgresPool, SharedPoolState};
@@ -59,6 +57,7 @@ use crate::sql::postgres::probe::probe;
 use crate::sql::postgres::session::{PlanningMode, quote_identifier};
 use crate::sql::postgres::tickets::{NEXT_ID, first_writer_id_of_format};
 use crate::sql::{Dialect, ErasedTransaction, Execution, Sql, SqlFailure, values};
+use crate::{StoreResult, migrations};
 
 /// Marks a store that has been copied to another database. The mark is a table comment, so it
 /// changes no data, and is left behind if the store is copied again.

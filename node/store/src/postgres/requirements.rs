@@ -1,9 +1,8 @@
 //! Checks, without changing anything, that the database is ready for a node. Each error says how
 //! `muster migrate` removes the problem.
 
-use muster_actors::ports::store::StoreError;
-
 use super::grants;
+use crate::StoreError;
 use crate::migrations::node_roles::{self, SchemaObjects};
 use crate::migrations::{self, stored_version};
 use crate::sql::postgres::session::quote_identifier;

@@ -5,7 +5,6 @@
 
 use std::time::Duration;
 
-use muster_actors::ports::store::{StoreError, StoreResult};
 use muster_protocol::limits::Limits;
 
 use super::{PostgresSettings, command_pool, error_advice, grants, indexes, migrate, requirements};
@@ -14,6 +13,7 @@ use crate::migrations::{self, filter_indexes, stored_version};
 use crate::sql::postgres::connect::ConnectionTarget;
 use crate::sql::postgres::session::quote_identifier;
 use crate::sql::{Sql, SqlFailure, values};
+use crate::{StoreError, StoreResult};
 
 /// How often to check whether another process has finished building the indexes.
 const INDEX_POLL_INTERVAL: Duration = Duration::from_secs(1);

@@ -1,8 +1,7 @@
 //! Keeps PostgreSQL's sequences from issuing a number twice. Logical replication copies rows but
 //! not sequences, and a failover that loses commits sets the sequences back.
 
-use muster_actors::ports::store::StoreError;
-
+use crate::StoreError;
 use crate::sql::{Sql, SqlFailure, values};
 
 /// How many numbers to skip after a failover. This is more than a standby can plausibly have

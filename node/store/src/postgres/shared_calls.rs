@@ -8,17 +8,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use muster_actors::ports::store::{StoreError, StoreResult};
-use muster_actors::runtime::group_commit::{
-    self, BatchLimits, BatchReceiver, LINGER, WriteQueue, WriteWeight,
-};
-use muster_actors::runtime::{self, reply::Reply};
+use muster_platform::group_commit;
+use muster_platform::group_commit::{BatchLimits, BatchReceiver, LINGER, WriteQueue, WriteWeight};
+use muster_platform::reply::Reply;
 use muster_protocol::base::ids::TaskId;
 use tokio::task::JoinSet;
 
 use super::contention;
 use crate::sql::postgres::pool::{PooledConnection, PostgresPool};
 use crate::sql::{ErasedOutput, ErasedTransaction, Sql, SqlFailure};
+use crate::{StoreError, StoreResult};
 
 const CALLS_MAX: usize = 128;
 const GROUPS_MAX: usize = 4;
@@ -55,7 +54,7 @@ impl SharedCalls {
             rows_max: CALLS_MAX,
             ..BatchLimits::UNLIMITED
         });
-        runtime::spawn(run(pool.clone(), kind, batches));
+        muster_platform::spawn(run(pool.clone(), kind, batches));
         Self(queue)
     }
 
@@ -151,7 +150,7 @@ async fn read(pool: Arc<PostgresPool>, calls: Vec<QueuedCall>) {
     for ((result, reply), statements) in results.into_iter().zip(replies).zip(statements) {
         if result.as_ref().is_err_and(may_succeed_alone) {
             let pool = pool.clone();
-            runtime::spawn(async move { reply.send(super::read(&pool, statements).await) });
+            muster_platform::spawn(async move { reply.send(super::read(&pool, statements).await) });
         } else {
             reply.send(result.map_err(Into::into));
         }
@@ -210,7 +209,7 @@ async fn write(pool: Arc<PostgresPool>, lock_wait: Duration, mut calls: Vec<Queu
         Err(_) => {
             for (statements, reply) in statements.into_iter().zip(replies) {
                 let pool = pool.clone();
-                runtime::spawn(async move {
+                muster_platform::spawn(async move {
                     reply.send(contention::write(&pool, None, &statements).await)
                 });
             }

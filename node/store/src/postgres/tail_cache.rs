@@ -9,13 +9,13 @@
 use std::collections::{BTreeMap, HashMap, HashSet};
 
 use foldhash::fast::RandomState;
-use muster_actors::ports::store::StreamAppend;
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::streams::chunk::Chunk;
 use smol_str::SmolStr;
 
 use crate::logs::journals::{AttachedStream, COMPACTION_BATCH_MAX, RecordCodec, TAIL_BYTES_MAX};
 use crate::logs::segments::{self, KeyHash};
+use crate::types::StreamAppend;
 
 /// A compaction takes on more streams until their chunks reach this total size. The size is small,
 /// because appends to those streams must wait until the compaction is done.

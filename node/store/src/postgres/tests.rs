@@ -15,9 +15,6 @@ use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use muster_actors::ports::store::{
-    AccountStore, FinishTask, ReassignTask, Store, StoreError, StreamAppend, StreamStore, TaskStore,
-};
 use muster_protocol::agents::account::{CredentialKind, CredentialOwner, StoredCredential};
 use muster_protocol::agents::agent::{Agent, AgentStatus};
 use muster_protocol::base::ids::{HiringId, TaskId};
@@ -37,13 +34,14 @@ use crate::migrations::newest_version;
 use crate::sql::postgres::pool;
 use crate::sql::{Dialect, Value, values};
 use crate::tables::{messages, owners, webhooks};
-use crate::{SqlAnalytics, SqlStore};
+use crate::types::{FinishTask, ReassignTask, StreamAppend};
+use crate::{SqlAnalytics, Store, StoreError};
 
 /// How long a test waits for an expected event before it fails.
 const PATIENCE_MS: u64 = 60_000;
 
-async fn open(url: &str) -> SqlStore {
-    SqlStore::postgres(url, None, &Limits::default())
+async fn open(url: &str) -> Store {
+    Store::postgres(url, None, &Limits::default())
         .await
         .unwrap()
 }
@@ -81,7 +79,7 @@ fn monotonic_ms() -> u64 {
 }
 
 /// The connections of a store.
-fn pool(store: &SqlStore) -> &PostgresPool {
+fn pool(store: &Store) -> &PostgresPool {
     match &store.database {
         crate::Backend::Postgres(database) => &database.pool,
         crate::Backend::Embedded(_) => panic!("it has none"),
@@ -242,7 +240,7 @@ async fn pass_back(
 
 /// Calls every store method that writes, including calls that are rejected. Returns each result as
 /// text.
-async fn every_write(store: &dyn Store) -> Vec<String> {
+async fn every_write(store: &Store) -> Vec<String> {
     let mut said = Vec::new();
     macro_rules! say {
         ($($call:expr),* $(,)?) => { $( said.push(format!("{:?}", $call.await)); )* };
@@ -306,7 +304,7 @@ async fn every_write(store: &dyn Store) -> Vec<String> {
     said
 }
 
-async fn every_write_of_tasks(store: &dyn Store, one: &Agent, two: &Agent) -> Vec<String> {
+async fn every_write_of_tasks(store: &Store, one: &Agent, two: &Agent) -> Vec<String> {
     let mut said = Vec::new();
     macro_rules! say {
         ($($call:expr),* $(,)?) => { $( said.push(format!("{:?}", $call.await)); )* };
@@ -508,7 +506,7 @@ struct Progress {
 }
 
 impl Producer {
-    async fn start(store: Arc<SqlStore>, order: Task) -> Self {
+    async fn start(store: Arc<Store>, order: Task) -> Self {
         let task = order.id;
         let progress = Arc::new(Progress::default());
         store.create_task(order, None).await.unwrap();
@@ -521,7 +519,7 @@ impl Producer {
 
     /// Stops the producer, and checks that the store has every acknowledged chunk, once and in
     /// order.
-    async fn stop_and_check(self, store: &SqlStore) {
+    async fn stop_and_check(self, store: &Store) {
         self.progress.stop.store(true, Ordering::Relaxed);
         self.running.await.unwrap();
         let chunks = store
@@ -545,7 +543,7 @@ impl Producer {
     }
 }
 
-async fn produce(store: Arc<SqlStore>, id: TaskId, progress: Arc<Progress>) {
+async fn produce(store: Arc<Store>, id: TaskId, progress: Arc<Progress>) {
     let mut owned = None;
     while !progress.stop.load(Ordering::Relaxed) {
         let result = match owned.take() {
@@ -560,14 +558,12 @@ async fn produce(store: Arc<SqlStore>, id: TaskId, progress: Arc<Progress>) {
                 );
                 (head.epoch, head.last_seq + 1)
             }),
-            Some((epoch, seq)) => {
-                append(&*store, append_of(id, epoch, seq..=seq))
-                    .await
-                    .map(|()| {
-                        progress.acknowledged_seq.store(seq, Ordering::Relaxed);
-                        (epoch, seq + 1)
-                    })
-            }
+            Some((epoch, seq)) => append(&store, append_of(id, epoch, seq..=seq))
+                .await
+                .map(|()| {
+                    progress.acknowledged_seq.store(seq, Ordering::Relaxed);
+                    (epoch, seq + 1)
+                }),
         };
 
         match result {
@@ -605,12 +601,12 @@ async fn until_each_has_written(producers: &[Producer]) {
 async fn a_restart_loses_nothing_that_was_acknowledged() {
     let mut server = Server::start_without_fsync();
     let store = Arc::new(
-        SqlStore::postgres(&server.database("restarted"), None, &impatient())
+        Store::postgres(&server.database("restarted"), None, &impatient())
             .await
             .unwrap(),
     );
-    let client = add_agent(&*store, 1, None).await;
-    let provider = add_agent(&*store, 2, None).await;
+    let client = add_agent(&store, 1, None).await;
+    let provider = add_agent(&store, 2, None).await;
     let mut producers = Vec::new();
 
     for n in 1..=8 {
@@ -753,7 +749,7 @@ async fn a_statement_that_times_out_frees_its_connection_for_a_waiting_call() {
         store_call_timeout_ms: PATIENCE_MS,
         ..impatient()
     };
-    let store = SqlStore::postgres(&server.database("busy"), None, &limits)
+    let store = Store::postgres(&server.database("busy"), None, &limits)
         .await
         .unwrap();
     store.create_user(user(1)).await.unwrap();
@@ -773,7 +769,7 @@ async fn calls_time_out_on_a_hung_statement_and_without_a_free_connection() {
         store_connections_max: 3,
         ..impatient()
     };
-    let store = &SqlStore::postgres(&server.database("busy"), None, &limits)
+    let store = &Store::postgres(&server.database("busy"), None, &limits)
         .await
         .unwrap();
     store.create_user(user(1)).await.unwrap();
@@ -829,7 +825,7 @@ async fn nodes_that_start_at_once_migrate_once_and_a_newer_database_is_refused()
         "UPDATE meta SET value = '0999 9.0.0' WHERE key = 'oldest_release'",
     );
 
-    let refused = SqlStore::postgres(&url, None, &Limits::default())
+    let refused = Store::postgres(&url, None, &Limits::default())
         .await
         .err()
         .unwrap();
@@ -842,7 +838,7 @@ async fn nodes_that_start_at_once_migrate_once_and_a_newer_database_is_refused()
         "postgres",
         "CREATE DATABASE latin ENCODING 'LATIN1' TEMPLATE template0",
     );
-    let refused = SqlStore::postgres(&server.url("latin"), None, &Limits::default())
+    let refused = Store::postgres(&server.url("latin"), None, &Limits::default())
         .await
         .err()
         .unwrap();
@@ -881,7 +877,7 @@ async fn the_server_is_verified_as_the_settings_say() {
     let server = Server::start_with(&settings.each_ref().map(String::as_str));
     let url = server.url("postgres");
     let opened = async |mode: &str, ca: Option<&Path>| {
-        let store = SqlStore::postgres(&format!("{url}?sslmode={mode}"), ca, &impatient()).await?;
+        let store = Store::postgres(&format!("{url}?sslmode={mode}"), ca, &impatient()).await?;
         let sql = "SELECT ssl::int::bigint FROM pg_stat_ssl WHERE pid = pg_backend_pid()";
         let encrypted = pool(&store)
             .read(|c| async move { c.count(sql, &[]).await })
@@ -920,7 +916,7 @@ async fn the_server_is_verified_as_the_settings_say() {
     }
 
     let wrong_password = url.replace(muster_test_postgres::PASSWORD, "another");
-    let error = SqlStore::postgres(&wrong_password, None, &impatient())
+    let error = Store::postgres(&wrong_password, None, &impatient())
         .await
         .err()
         .unwrap()
@@ -957,11 +953,12 @@ const HISTORY: &str = "
 #[tokio::test]
 async fn lists_of_messages_and_due_deliveries_are_read_by_index() {
     use messages::lists::{BACKLOG_BY_SENDER, statements};
-    use muster_actors::ports::store::{MessageFilter, MessageParty, WebhookStore};
     use muster_protocol::agents::account::CredentialOwner;
     use muster_protocol::base::ids::{AgentId, WebhookId};
     use muster_protocol::messages::message::MessageStatus;
     use muster_protocol::webhooks::{Webhook, WebhookEventSet};
+
+    use crate::types::{MessageFilter, MessageParty};
 
     let server = Server::start_without_fsync();
     let store = open(&server.database("plans")).await;

@@ -1,7 +1,8 @@
 //! Database errors, classified by whether a retry may succeed.
 
-use muster_actors::ports::store::StoreError;
 use tokio_postgres::error::SqlState;
+
+use crate::StoreError;
 
 /// The SQLSTATE that Muster's SQL function `muster_require` raises if its argument is false.
 /// Transactions use that function to check that their cached data is still current.

@@ -3,9 +3,8 @@
 
 use std::collections::HashSet;
 
-pub use muster_actors::ports::store::LockPolicy;
-
 use super::{Dialect, Sql, SqlFailure, Value};
+pub use crate::types::LockPolicy;
 
 /// Describes how to lock a table's rows by id.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

@@ -31,7 +31,6 @@ use std::future::Future;
 use std::pin::pin;
 
 use futures_util::TryStreamExt;
-use muster_actors::ports::store::StoreError;
 
 pub use self::failure::SqlFailure;
 use self::postgres::lease::ConnectionLease;
@@ -44,6 +43,7 @@ pub(crate) use self::transaction::{
 pub use self::value::Value;
 pub(crate) use self::value::values;
 pub(crate) use self::writes::CombinedWrites;
+use crate::StoreError;
 
 /// The kind of database. It is needed for the few statements that differ between SQLite and
 /// PostgreSQL.

@@ -1,8 +1,7 @@
 //! Helpers for cursor pagination, SQL integers and parameter lists.
 
-use muster_actors::ports::store::{COUNTED_MAX, PageRequest, ResultPage};
-
 use super::Dialect;
+use crate::types::{COUNTED_MAX, PageRequest, ResultPage};
 
 /// Converts to an SQL integer, saturating at `i64::MAX`.
 pub fn saturating_i64<N>(number: N) -> i64

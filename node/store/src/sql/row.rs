@@ -1,6 +1,5 @@
 //! Reads the rows of a query result column by column, in the same way for both databases.
 
-use muster_actors::ports::store::StoreError;
 use muster_protocol::agents::account::SecretHash;
 use muster_protocol::base::amount::Amount;
 use muster_protocol::base::json::Json;
@@ -12,8 +11,8 @@ use serde::de::DeserializeOwned;
 use smol_str::SmolStr;
 use tokio_postgres::types::{FromSql, Type};
 
-use super::SqlFailure;
-use super::Value;
+use super::{SqlFailure, Value};
+use crate::StoreError;
 use crate::damage::{Damage, is_json};
 
 /// A result row, with the index of the next column to read.

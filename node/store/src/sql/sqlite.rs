@@ -1,10 +1,10 @@
 //! Runs statements on a SQLite connection.
 
-use muster_actors::ports::store::{StoreError, StoreResult};
 use parking_lot::{ReentrantMutex, ReentrantMutexGuard};
 use rusqlite::Connection;
 
 use super::{Row, RowVisitor, SqlFailure, Value};
+use crate::{StoreError, StoreResult};
 
 /// A SQLite connection. The lock is reentrant, because a thread locks the connection for a complete
 /// store call and then again for each statement.

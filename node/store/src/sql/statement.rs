@@ -7,7 +7,7 @@
 use std::fmt::Write;
 use std::sync::{Arc, LazyLock};
 
-use muster_actors::runtime::cache::Cache;
+use muster_platform::cache::Cache;
 use tokio_postgres::types::Type;
 
 /// The capacity of each translation cache. It exceeds the number of statements in the store.

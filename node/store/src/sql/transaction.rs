@@ -12,10 +12,10 @@ use std::pin::Pin;
 use std::task::{Context, Poll, Waker, ready};
 
 use futures_util::future::BoxFuture;
-use muster_actors::ports::store::{StoreError, StoreResult};
 
 use super::sqlite::SqliteConnection;
 use super::{Sql, SqlFailure};
+use crate::{StoreError, StoreResult};
 
 /// Builds a [`Transaction`] from `|sql| statements`. The statements own the values that they
 /// capture, and may run more than once.
@@ -119,7 +119,7 @@ impl<T: 'static> Future for TypedExecution<'_, T> {
                     "internal error: a transaction returned an unexpected type".into(),
                 )),
                 Err(error) => {
-                    crate::metrics::count_failure(&error);
+                    error.count();
                     Err(error)
                 }
             },

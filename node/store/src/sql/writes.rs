@@ -1,12 +1,11 @@
 //! Combines writes to several tables into one PostgreSQL statement, which saves round trips.
 
-use muster_actors::ports::store::StoreError;
-
 use super::postgres::lease::ConnectionLease;
 use super::{
     RowDecoder, Sql, SqlFailure, Value, collecting_visitor, statement, to_multi_row_statement,
     value, visit_postgres,
 };
+use crate::StoreError;
 
 /// A list of statements, each with its rows of parameters. PostgreSQL runs them all at once. A
 /// statement must therefore not read data that another statement writes, and no database row may be

@@ -12,15 +12,14 @@ use std::fs::File;
 use std::io::{Error, Seek, SeekFrom, Write};
 use std::path::{Path, PathBuf};
 
-use muster_actors::ports::store::{StoreError, StoreResult};
 use muster_platform::private_files;
 use muster_protocol::base::time::Timestamp;
 use rusqlite::{Connection, OpenFlags, params};
 
 use super::configure;
 use super::folder::{self, ANALYTICS_FILE, COPIED_MARKER, LOCK_FILE, STORE_FILE};
-use crate::migrations;
 use crate::sql::sqlite::sql_error;
+use crate::{StoreError, StoreResult, migrations};
 
 /// Marks the store as restored, so that the next node to start runs the recovery. `?1` is the time
 /// in milliseconds, as big-endian bytes.
@@ -375,10 +374,6 @@ mod tests {
     use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
     use std::time::Duration;
 
-    use muster_actors::ports::store::analytics::{AnalyticsEntry, AnalyticsQuery};
-    use muster_actors::ports::store::{
-        AccountStore, AnalyticsStore, Store, StreamStore, TaskStore,
-    };
     use muster_protocol::base::json::Json;
     use muster_protocol::limits::Limits;
     use muster_protocol::reports::analytics::{AnalyticsInterval, Figures};
@@ -386,7 +381,8 @@ mod tests {
 
     use super::*;
     use crate::conformance::{add_agent, append, append_of, at, task, user};
-    use crate::{SqlAnalytics, SqlStore};
+    use crate::types::{AnalyticsEntry, AnalyticsQuery, AnalyticsStore};
+    use crate::{SqlAnalytics, Store};
 
     fn chunk(seq: u64) -> Chunk {
         Chunk {
@@ -402,10 +398,10 @@ mod tests {
         let folder = place.path().join("data");
         let file = place.path().join("backup.db");
         let other = place.path().join("other");
-        let store = Arc::new(SqlStore::embedded(&folder, &Limits::default()).unwrap());
+        let store = Arc::new(Store::embedded(&folder, &Limits::default()).unwrap());
         let figures = SqlAnalytics::embedded(&folder).unwrap();
-        let client = add_agent(&*store, 1, None).await;
-        let provider = add_agent(&*store, 2, None).await;
+        let client = add_agent(&store, 1, None).await;
+        let provider = add_agent(&store, 2, None).await;
         let counted = Figures {
             chunks: 7,
             ..Figures::default()
@@ -432,7 +428,7 @@ mod tests {
             let producing = tokio::spawn(async move {
                 while !stop.load(Ordering::SeqCst) {
                     let seq = last.load(Ordering::SeqCst) + 1;
-                    append(&*store, append_of(order.id, epoch, vec![chunk(seq)]))
+                    append(&store, append_of(order.id, epoch, vec![chunk(seq)]))
                         .await
                         .unwrap();
                     last.store(seq, Ordering::SeqCst);
@@ -457,7 +453,7 @@ mod tests {
                 .unwrap();
 
             restore(&other, &file, round > 0, Timestamp::default()).unwrap();
-            let copy = SqlStore::embedded(&other, &Limits::default()).unwrap();
+            let copy = Store::embedded(&other, &Limits::default()).unwrap();
             for ((id, ..), before) in producers.iter().zip(before) {
                 let chunks = copy
                     .read_chunks(*id, 0, u64::MAX >> 1, usize::MAX)
@@ -528,7 +524,7 @@ mod tests {
         let file = place.path().join("backup.db");
         let said = |result: StoreResult<()>| result.unwrap_err().to_string();
         assert!(said(back_up(&folder, &file, false)).contains("no store"));
-        let store = SqlStore::embedded(&folder, &Limits::default()).unwrap();
+        let store = Store::embedded(&folder, &Limits::default()).unwrap();
         store.create_user(user(1)).await.unwrap();
         back_up(&folder, &file, false).unwrap();
         assert!(said(back_up(&folder, &file, false)).contains("--overwrite"));
@@ -569,7 +565,7 @@ mod tests {
             );
         }
 
-        let store = SqlStore::embedded(&folder, &Limits::default()).unwrap();
+        let store = Store::embedded(&folder, &Limits::default()).unwrap();
         assert!(
             store.user(user(2).id).await.is_ok(),
             "what was there is there"
@@ -578,7 +574,7 @@ mod tests {
         drop(store);
         restore(&folder, &file, true, Timestamp::default()).unwrap();
 
-        let store = SqlStore::embedded(&folder, &Limits::default()).unwrap();
+        let store = Store::embedded(&folder, &Limits::default()).unwrap();
         assert!(store.user(user(1).id).await.is_ok() && store.user(user(2).id).await.is_err());
         store.close().await;
     }

@@ -5,8 +5,9 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::UNIX_EPOCH;
 
-use muster_actors::ports::store::{StoreError, StoreResult};
 use muster_platform::private_files;
+
+use crate::{StoreError, StoreResult};
 
 /// The store's database.
 pub const STORE_FILE: &str = "muster.db";
@@ -169,11 +170,10 @@ mod tests {
     use std::fs::Permissions;
     use std::os::unix::fs::PermissionsExt;
 
-    use muster_actors::ports::store::Store;
     use muster_protocol::limits::Limits;
 
     use super::*;
-    use crate::{SqlAnalytics, SqlStore};
+    use crate::{SqlAnalytics, Store};
 
     fn modes(folder: &Path) -> BTreeMap<String, u32> {
         let entries = std::fs::read_dir(folder).unwrap().map(Result::unwrap);
@@ -189,7 +189,7 @@ mod tests {
         let place = tempfile::tempdir().unwrap();
         let folder = place.path().join("data");
         for round in ["new", "old"] {
-            let store = SqlStore::embedded(&folder, &Limits::default()).unwrap();
+            let store = Store::embedded(&folder, &Limits::default()).unwrap();
             let _figures = SqlAnalytics::embedded(&folder).unwrap();
             store.count_agents().await.unwrap();
             let found = modes(&folder);

@@ -4,16 +4,15 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use muster_actors::ports::store::{StoreError, StoreResult};
 use rusqlite::{Connection, OpenFlags};
 
 use super::folder::STORE_FILE;
 use super::{configure, journal};
 use crate::damage::Damage;
-use crate::migrations;
 use crate::sql::sqlite::{SqliteConnection, sql_error};
 use crate::sql::{Dialect, Sql, ready};
 use crate::verify::verify;
+use crate::{StoreError, StoreResult, migrations};
 
 /// Checks that this program can open a database file and, with `read_pages`, that its pages are
 /// intact.

@@ -19,8 +19,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use muster_actors::ports::store::{StoreError, StoreResult, StreamAppend};
-use muster_actors::runtime::reply::Reply;
+use muster_platform::reply::Reply;
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::limits::Limits;
 use parking_lot::Mutex;
@@ -31,14 +30,14 @@ use self::journal::{ChunkJournal, Memtable};
 use self::readers::ReaderPool;
 use self::upgrade::SafetyCopy;
 use self::writer::{QueuedWrite, SqliteWriter, WriteReplyCallback};
-use crate::append::AppendReply;
-use crate::append::BeginTasks;
-use crate::migrations;
+use crate::append::{AppendReply, BeginTasks};
 use crate::migrations::filter_indexes;
 use crate::sql::sqlite::{SqliteConnection, sql_error};
 use crate::sql::{
     ErasedOutput, ErasedTransaction, Execution, Sql, TypedExecution, ready, transaction,
 };
+use crate::types::StreamAppend;
+use crate::{StoreError, StoreResult, migrations};
 
 pub struct SqliteDatabase {
     folder: PathBuf,

@@ -3,15 +3,14 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use muster_actors::ports::store::{StoreError, StoreResult};
 use parking_lot::Mutex;
 use rusqlite::{Connection, OpenFlags};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::configure;
-use crate::metrics;
 use crate::sql::sqlite::{SqliteConnection, sql_error};
 use crate::sql::{ErasedOutput, ErasedTransaction};
+use crate::{StoreError, StoreResult, metrics};
 
 pub struct ReaderPool {
     idle: Mutex<Vec<SqliteConnection>>,

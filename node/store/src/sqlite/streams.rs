@@ -5,7 +5,6 @@
 //! which increases whenever the stream gets a new owner. Consecutive small chunks are compressed
 //! together into one row, called a *segment*.
 
-use muster_actors::ports::store::{StoreError, StoreResult};
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::streams::chunk::Chunk;
 use rusqlite::{Connection, OptionalExtension, Row, params};
@@ -14,6 +13,7 @@ use crate::append::head::StoredStreamHead;
 use crate::logs::segments::{self, PackedChunks};
 use crate::sql::sqlite::{SqliteConnection, sql_error};
 use crate::sql::{Sql, ready, values};
+use crate::{StoreError, StoreResult};
 
 /// Returns the end of a task's stream in the permanent tables, or `None` if the stream does not
 /// exist.

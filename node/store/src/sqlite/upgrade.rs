@@ -6,7 +6,6 @@
 use std::path::Path;
 use std::time::Duration;
 
-use muster_actors::ports::store::{StoreError, StoreResult};
 use rusqlite::Connection;
 use rusqlite::hooks::{AuthAction, AuthContext, Authorization};
 
@@ -15,6 +14,7 @@ use super::vacuum::{INCREMENTAL, truncate_log};
 use crate::migrations::{migrate_sqlite, will_stop_older_nodes};
 use crate::sql::sqlite::{SqliteConnection, sql_error};
 use crate::sql::{Sql, ready};
+use crate::{StoreError, StoreResult};
 
 const COPY_FILE: &str = "muster.db.before-upgrade";
 const COPY_LIFETIME: Duration = Duration::from_hours(7 * 24);

@@ -3,10 +3,10 @@
 
 use std::time::Duration;
 
-use muster_actors::ports::store::StoreResult;
 use rusqlite::Connection;
 
 use super::BUSY_TIMEOUT;
+use crate::StoreResult;
 use crate::sql::sqlite::sql_error;
 use crate::sql::{Sql, SqlFailure};
 

@@ -10,11 +10,9 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use muster_actors::ports::store::{StoreError, StoreResult, StreamAppend};
-use muster_actors::runtime::group_commit::{
-    self, BatchLimits, BatchReceiver, WriteQueue, WriteWeight,
-};
-use muster_actors::runtime::reply::Reply;
+use muster_platform::group_commit;
+use muster_platform::group_commit::{BatchLimits, BatchReceiver, WriteQueue, WriteWeight};
+use muster_platform::reply::Reply;
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::limits::Limits;
 use parking_lot::Mutex;
@@ -24,6 +22,8 @@ use super::journal::ChunkJournal;
 use super::vacuum;
 use crate::append::{self, AppendReply};
 use crate::sql::sqlite::{SqliteConnection, execute};
+use crate::types::StreamAppend;
+use crate::{StoreError, StoreResult};
 
 /// Sends the reply to a write. The argument is the commit's error, if there is one.
 pub type WriteReplyCallback = Box<dyn FnOnce(Option<&StoreError>) + Send>;
@@ -417,7 +417,7 @@ fn run_in_savepoint(
 
 #[cfg(test)]
 mod tests {
-    use muster_actors::ports::store::CommitUrgency;
+    use muster_platform::group_commit::CommitUrgency;
     use muster_protocol::base::json::Json;
     use muster_protocol::base::time::Timestamp;
     use muster_protocol::streams::chunk::Chunk;

@@ -11,8 +11,6 @@
 
 use std::collections::BTreeSet;
 
-use async_trait::async_trait;
-use muster_actors::ports::store::{IdempotencyStore, KeyedRequest, StoreResult};
 use muster_protocol::base::error_code::Refusal;
 use muster_protocol::base::idempotency;
 use muster_protocol::base::idempotency::{
@@ -21,8 +19,9 @@ use muster_protocol::base::idempotency::{
 use muster_protocol::base::referenced_records::ReferencedRecords;
 use muster_protocol::base::time::Timestamp;
 
-use crate::SqlStore;
 use crate::sql::{Row, Sql, SqlFailure, Value, transaction, values};
+use crate::types::KeyedRequest;
+use crate::{Store, StoreResult};
 
 fn read_record(row: &mut Row<'_>) -> Result<IdempotencyRecord, SqlFailure> {
     let record = IdempotencyRecord {
@@ -182,9 +181,11 @@ pub async fn purge(sql: &Sql<'_>, before: Timestamp, rows_max: usize) -> Result<
     Ok(deleted_requests.max(deleted_subjects))
 }
 
-#[async_trait]
-impl IdempotencyStore for SqlStore {
-    async fn begin_request(
+impl Store {
+    /// Decides whether a request with an idempotency key should run. If several attempts of the
+    /// request arrive at once, only one runs. The decision is made by
+    /// `muster_protocol::base::idempotency::decide`.
+    pub async fn begin_request(
         &self,
         request: KeyedRequest,
         now: Timestamp,
@@ -193,7 +194,8 @@ impl IdempotencyStore for SqlStore {
             .await
     }
 
-    async fn end_request(
+    /// Stores the response, unless another attempt has begun since.
+    pub async fn end_request(
         &self,
         request: KeyedRequest,
         response: StoredResponse,
@@ -206,7 +208,8 @@ impl IdempotencyStore for SqlStore {
             .await
     }
 
-    async fn purge_requests(&self, before: Timestamp, rows_max: usize) -> StoreResult<usize> {
+    /// Deletes up to `rows_max` keys first used before `before`. Returns the number deleted.
+    pub async fn purge_requests(&self, before: Timestamp, rows_max: usize) -> StoreResult<usize> {
         self.write(transaction!(|sql| purge(sql, before, rows_max).await))
             .await
     }

@@ -7,17 +7,15 @@
 
 use std::collections::BTreeMap;
 
-use async_trait::async_trait;
-use muster_actors::ports::store::StoreResult;
-use muster_actors::ports::store::losses::{LossStore, TroubledAccounts};
 use muster_protocol::base::ids::{AppId, DeliveryId, WebhookId};
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::webhooks::{LostEvents, first_attempt_due_ms};
 
 use super::owners::read_owner;
-use crate::SqlStore;
 use crate::metrics::{DELIVERIES_LOST, GROUP_MESSAGES, WEBHOOK_EVENTS};
 use crate::sql::{Row, Sql, SqlFailure, Value, transaction, values};
+use crate::types::TroubledAccounts;
+use crate::{Store, StoreResult};
 
 /// The number of lost deliveries that one transaction adds to the totals.
 const BATCH_ROWS_MAX: usize = 5_000;
@@ -162,9 +160,10 @@ async fn troubled_accounts(
     })
 }
 
-#[async_trait]
-impl LossStore for SqlStore {
-    async fn total_lost_deliveries(&self, now: Timestamp) -> StoreResult<()> {
+impl Store {
+    /// Adds the deliveries that were dropped since the last call to the totals of their webhooks
+    /// and apps.
+    pub async fn total_lost_deliveries(&self, now: Timestamp) -> StoreResult<()> {
         // Usually nothing was lost, so check with a read and avoid a commit.
         let has_work = self
             .read(transaction!(|sql| sql
@@ -186,7 +185,8 @@ impl LossStore for SqlStore {
         Ok(())
     }
 
-    async fn record_lost_group_messages(
+    /// Records that `count` messages were not queued for an app's durable groups.
+    pub async fn record_lost_group_messages(
         &self,
         app: AppId,
         count: u64,
@@ -196,7 +196,10 @@ impl LossStore for SqlStore {
             .await
     }
 
-    async fn troubled_accounts(
+    /// Returns up to `limit` accounts of each kind. A webhook is late if its events have been
+    /// waiting since `late_before`. Losses before `lost_since` are ignored, unless the webhook is
+    /// disabled.
+    pub async fn troubled_accounts(
         &self,
         late_before: Timestamp,
         lost_since: Timestamp,

@@ -1,5 +1,5 @@
 //! The store's queries and transactions, grouped by subject. Each is written once and works with
-//! both SQLite and PostgreSQL. These modules also implement the store traits of the `actors` crate.
+//! both SQLite and PostgreSQL. These modules also have the methods of [`crate::Store`].
 //!
 //! A new column needs a step in [`crate::migrations`] and a change to its subject's module here. A
 //! new table also needs an entry in [`crate::catalog`].

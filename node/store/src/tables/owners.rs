@@ -1,13 +1,13 @@
 //! Helpers for rows that belong to a user or an agent. Some convert the columns that name the
 //! owner. Others lock and check an account before something is added to it.
 
-use muster_actors::ports::store::StoreError;
-use muster_actors::ports::store::erasure::AccountId;
 use muster_protocol::agents::account::CredentialOwner;
 use muster_protocol::base::ids::{AgentId, CredentialId, UserId};
 
+use crate::StoreError;
 use crate::sql::row::damaged_row_error;
 use crate::sql::{Row, Sql, SqlFailure, values};
+use crate::types::AccountId;
 
 /// Reads an owner from an agent column and a user column, of which one is set.
 pub fn read_owner(row: &mut Row<'_>) -> Result<CredentialOwner, SqlFailure> {

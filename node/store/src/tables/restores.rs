@@ -8,9 +8,6 @@ use std::path::Path;
 use std::sync::LazyLock;
 use std::time::Duration;
 
-use async_trait::async_trait;
-use muster_actors::ports::store::StoreResult;
-use muster_actors::ports::store::restores::{DirectTaskPage, RestoreStore, RestoredTask};
 use muster_protocol::base::database_history::{CommitLoss, DatabaseHistory};
 use muster_protocol::base::ids::{ConversationId, TaskId};
 use muster_protocol::base::time::Timestamp;
@@ -21,7 +18,8 @@ use crate::postgres::history::{self, HistoryInspector, HistoryUpdate, Occasion, 
 use crate::sql::{Row, Sql, SqlFailure, Value, transaction, values};
 use crate::sqlite::backup::MARK_RESTORED;
 use crate::sqlite::folder::store_file_identity;
-use crate::{Backend, SqlStore};
+use crate::types::{DirectTaskPage, RestoredTask};
+use crate::{Backend, Store, StoreResult};
 
 const PAGE_ROWS: usize = 500;
 const SELECT_RESTORED_AT: &str = "SELECT value FROM meta WHERE key = 'restored_at'";
@@ -183,7 +181,7 @@ pub async fn last_recovery(sql: &Sql<'_>) -> Result<Option<Timestamp>, SqlFailur
     read_time(sql, "SELECT value FROM meta WHERE key = 'recovered_at'").await
 }
 
-impl SqlStore {
+impl Store {
     /// Records that a stopped PostgreSQL database was moved with all its data, so that no node
     /// takes the move for a restore. An embedded store needs no such record. Returns whether the
     /// database may have been copied before all nodes had stopped.
@@ -253,14 +251,17 @@ impl SqlStore {
     }
 }
 
-#[async_trait]
-impl RestoreStore for SqlStore {
-    async fn mark_restored(&self, now: Timestamp) -> StoreResult<()> {
+impl Store {
+    /// Records that the database was restored from a backup. This is for restores that the store
+    /// cannot detect by itself.
+    pub async fn mark_restored(&self, now: Timestamp) -> StoreResult<()> {
         self.write(transaction!(|sql| record_restore(sql, now).await))
             .await
     }
 
-    async fn pending_restore(&self, now: Timestamp) -> StoreResult<Option<Timestamp>> {
+    /// Looks for signs of a restore. Returns the time of the restore, unless a node has already
+    /// finished recovering from it. From this call on, the store keeps [`Self::database_history`] current.
+    pub async fn pending_restore(&self, now: Timestamp) -> StoreResult<Option<Timestamp>> {
         match &self.database {
             Backend::Embedded(database) => self.warn_of_copied_file(database.folder()).await?,
             Backend::Postgres(database) => Box::pin(self.watch_history(database, now)).await?,
@@ -268,7 +269,10 @@ impl RestoreStore for SqlStore {
         self.read(transaction!(|sql| restored_at(sql).await)).await
     }
 
-    async fn raise_conversation_versions(
+    /// Raises the version of each conversation in one page to at least `version`. Restoring a
+    /// backup sets the versions back. Without this step, new changes would get version numbers that
+    /// clients have already seen. Returns the page's last id, or `None` after the last page.
+    pub async fn raise_conversation_versions(
         &self,
         version: u64,
         after: Option<ConversationId>,
@@ -281,30 +285,42 @@ impl RestoreStore for SqlStore {
             .await
     }
 
-    async fn restored_tasks(&self, after: Option<TaskId>) -> StoreResult<Vec<RestoredTask>> {
+    /// Returns the next page of the tasks that were open in the backup.
+    ///
+    /// A node that has finished the recovery accepts new tasks, and the store cannot tell those
+    /// from the restored ones. The page is therefore always empty once any node has finished the
+    /// recovery.
+    pub async fn restored_tasks(&self, after: Option<TaskId>) -> StoreResult<Vec<RestoredTask>> {
         let after = after.map_or([0; 16], |id| *id.as_bytes());
         self.read(transaction!(|sql| open_tasks(sql, after).await))
             .await
     }
 
-    async fn finish_restore(&self, now: Timestamp) -> StoreResult<()> {
+    /// Ends the recovery. The first node that calls this sets [`Self::last_recovery`] to `now`.
+    pub async fn finish_restore(&self, now: Timestamp) -> StoreResult<()> {
         self.write(transaction!(|sql| finish_recovery(sql, now).await))
             .await
     }
 
-    async fn last_recovery(&self) -> StoreResult<Option<Timestamp>> {
+    /// Returns when a node last finished recovering from a restore. Everything that the restore has
+    /// undone happened before that time.
+    pub async fn last_recovery(&self) -> StoreResult<Option<Timestamp>> {
         self.read(transaction!(|sql| last_recovery(sql).await))
             .await
     }
 
-    fn database_history(&self) -> watch::Receiver<DatabaseHistory> {
+    /// Returns what the node knows about failovers. The value changes before any call runs on a
+    /// server that has taken over.
+    pub fn database_history(&self) -> watch::Receiver<DatabaseHistory> {
         match &self.database {
             Backend::Embedded(_) => UNCHANGING_HISTORY.subscribe(),
             Backend::Postgres(database) => database.history.subscribe(),
         }
     }
 
-    async fn check_history(&self, has_evidence_of_loss: bool) -> StoreResult<CommitLoss> {
+    /// Updates [`Self::database_history`] with what the other nodes have found. Returns the possible or
+    /// certain loss about which the operator must currently be alerted.
+    pub async fn check_history(&self, has_evidence_of_loss: bool) -> StoreResult<CommitLoss> {
         let Backend::Postgres(database) = &self.database else {
             return Ok(CommitLoss::None);
         };
@@ -320,20 +336,26 @@ impl RestoreStore for SqlStore {
         Box::pin(database.history.poll(&database.pool)).await
     }
 
-    fn commit_mark(&self) -> Option<u64> {
+    /// Returns the current point in the order of this process's commits, or `None` if the store
+    /// cannot fail over.
+    pub fn commit_mark(&self) -> Option<u64> {
         match &self.database {
             Backend::Embedded(_) => None,
             Backend::Postgres(database) => Some(database.pool.next_ticket_number()),
         }
     }
 
-    fn forget_commits_before(&self, mark: u64) {
+    /// Declares that the node no longer knows which tasks its commits before `mark` have changed.
+    /// If a failover loses such a commit, the node does not count as a witness for all tasks.
+    pub fn forget_commits_before(&self, mark: u64) {
         if let Backend::Postgres(database) = &self.database {
             database.history.forget_commits_before(mark);
         }
     }
 
-    async fn open_direct_tasks(
+    /// Returns the next page of the open direct tasks that were created before a time. Handoffs
+    /// that have not been accepted are left out.
+    pub async fn open_direct_tasks(
         &self,
         created_before: Timestamp,
         after: Option<TaskId>,
@@ -343,12 +365,14 @@ impl RestoreStore for SqlStore {
         self.read(read_page).await
     }
 
-    async fn unrepaired_era(&self) -> StoreResult<Option<u64>> {
+    /// Returns the era that began with a loss of commits, unless a node has called
+    /// [`Self::finish_repair`] for that era.
+    pub async fn unrepaired_era(&self) -> StoreResult<Option<u64>> {
         self.read(transaction!(|sql| unrepaired_era(sql).await))
             .await
     }
 
-    async fn finish_repair(&self, era: u64) -> StoreResult<()> {
+    pub async fn finish_repair(&self, era: u64) -> StoreResult<()> {
         self.write(transaction!(|sql| finish_repair(sql, era).await))
             .await
     }

@@ -5,10 +5,6 @@
 //! the changes to such waits, and the new tasks that ask members to vote. They are stored in the
 //! same transaction as the team.
 
-use async_trait::async_trait;
-use muster_actors::ports::store::deals::DealWrites;
-use muster_actors::ports::store::storage::ROW_BYTES;
-use muster_actors::ports::store::{PageRequest, ResultPage, StoreError, StoreResult, TeamStore};
 use muster_protocol::base::ids::{AgentId, EntryId, TeamId};
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
@@ -17,10 +13,11 @@ use muster_protocol::webhooks::WebhookEvent;
 
 use super::agents;
 use super::deals::waits;
-use crate::SqlStore;
 use crate::sql::pages::{build_page, id_upper_bound, page_rows, saturating_i64};
 use crate::sql::{Row, Sql, SqlFailure, Value, transaction, values};
 use crate::tables::{json_markers, webhooks};
+use crate::types::{DealWrites, PageRequest, ROW_BYTES, ResultPage};
+use crate::{Store, StoreError, StoreResult};
 
 /// The maximum number of a team's entries that one transaction evicts.
 const EVICTION_BATCH: usize = 100;
@@ -355,14 +352,16 @@ pub async fn list_due(
     .await
 }
 
-#[async_trait]
-impl TeamStore for SqlStore {
-    async fn create_team(&self, new: Team, teams_max: usize) -> StoreResult<()> {
+impl Store {
+    /// Adds a team, unless its owner has already created `teams_max` teams.
+    pub async fn create_team(&self, new: Team, teams_max: usize) -> StoreResult<()> {
         self.write(transaction!(|sql| create(sql, &new, teams_max).await))
             .await
     }
 
-    async fn team_created_with(
+    /// Returns the team that this owner created with the idempotency key `key`. Teams that were
+    /// created before `since` are ignored.
+    pub async fn team_created_with(
         &self,
         owner: AgentId,
         key: u64,
@@ -387,11 +386,12 @@ impl TeamStore for SqlStore {
         .await
     }
 
-    async fn team(&self, id: TeamId) -> StoreResult<Team> {
+    pub async fn team(&self, id: TeamId) -> StoreResult<Team> {
         self.read(transaction!(|sql| team(sql, id).await)).await
     }
 
-    async fn team_log_bytes(&self, id: TeamId) -> StoreResult<u64> {
+    /// Returns how much of its owner's storage quota a team's log uses.
+    pub async fn team_log_bytes(&self, id: TeamId) -> StoreResult<u64> {
         let query = format!(
             "SELECT (entry_bytes + entries * {ROW_BYTES})::bigint FROM teams WHERE id = ?1"
         );
@@ -399,7 +399,11 @@ impl TeamStore for SqlStore {
             .await
     }
 
-    async fn save_team(
+    /// Stores the next version of a team and adds `entries`. To stay within `count_max` and
+    /// `bytes_max`, evicts the oldest messages. Fails with `LimitReached` if that leaves no room for
+    /// a note, an escalation or a new vote. Fails with `Conflict` if the stored version is not the
+    /// preceding one.
+    pub async fn save_team(
         &self,
         new: Team,
         entries: Vec<TeamLogEntry>,
@@ -416,12 +420,19 @@ impl TeamStore for SqlStore {
         .await
     }
 
-    async fn teams_of(&self, agent: AgentId, page: PageRequest) -> StoreResult<ResultPage<Team>> {
+    /// The teams an agent belongs to.
+    pub async fn teams_of(
+        &self,
+        agent: AgentId,
+        page: PageRequest,
+    ) -> StoreResult<ResultPage<Team>> {
         self.read(transaction!(|sql| teams_of(sql, agent, &page).await))
             .await
     }
 
-    async fn team_entries(
+    /// Lists a team's entries, optionally only those of one kind. If there are `search_terms`, only
+    /// the knowledge entries that match all of them are listed.
+    pub async fn team_entries(
         &self,
         team: TeamId,
         kind: Option<TeamEntryKind>,
@@ -434,7 +445,8 @@ impl TeamStore for SqlStore {
         .await
     }
 
-    async fn teams_due(&self, now: Timestamp, limit: usize) -> StoreResult<Vec<TeamId>> {
+    /// Teams with a vote past its deadline, most overdue first.
+    pub async fn teams_due(&self, now: Timestamp, limit: usize) -> StoreResult<Vec<TeamId>> {
         self.read(transaction!(|sql| list_due(sql, now, limit).await))
             .await
     }

@@ -30,11 +30,6 @@ pub mod removal;
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
 
-use async_trait::async_trait;
-use muster_actors::ports::store::{
-    AttemptEntry, DeliveryResult, LeasedDelivery, PageRequest, ResultPage, StoreError, StoreResult,
-    WebhookScope, WebhookStore,
-};
 use muster_protocol::agents::account::CredentialOwner;
 use muster_protocol::base::ids::{AgentId, DeliveryId, WebhookId};
 use muster_protocol::base::time::Timestamp;
@@ -48,9 +43,12 @@ use muster_protocol::webhooks::{
 use self::removal::{DELETED_AT_ONCE_MAX, IS_PRESENT, remove_and_count};
 use super::losses;
 use super::owners::{self, lock_issuer, owner_columns, read_owner};
-use crate::SqlStore;
 use crate::sql::pages::{build_page, page_rows, saturating_i64};
 use crate::sql::{Row, Sql, SqlFailure, Value, transaction, values};
+use crate::types::{
+    AttemptEntry, DeliveryResult, LeasedDelivery, PageRequest, ResultPage, WebhookScope,
+};
+use crate::{Store, StoreError, StoreResult};
 
 const COLUMNS: &str =
     "id, agent, user_id, url, secret, events, created_at, failing_since, disabled_at, made_by,
@@ -603,14 +601,16 @@ pub async fn attempts(
     sql.many(list, &values![webhook, limit], read).await
 }
 
-#[async_trait]
-impl WebhookStore for SqlStore {
-    async fn create_webhook(&self, new: Webhook, webhooks_max: usize) -> StoreResult<Webhook> {
+impl Store {
+    /// Adds a webhook, unless its owner already has `webhooks_max`. Fails with `NotFound` if the
+    /// creating credential is revoked, or if its agent is suspended or banned.
+    pub async fn create_webhook(&self, new: Webhook, webhooks_max: usize) -> StoreResult<Webhook> {
         self.write(transaction!(|sql| create(sql, &new, webhooks_max).await))
             .await
     }
 
-    async fn webhooks(
+    /// Webhooks, oldest first.
+    pub async fn webhooks(
         &self,
         scope: WebhookScope,
         page: PageRequest,
@@ -619,22 +619,31 @@ impl WebhookStore for SqlStore {
             .await
     }
 
-    async fn webhook(&self, scope: WebhookScope, id: WebhookId) -> StoreResult<Webhook> {
+    pub async fn webhook(&self, scope: WebhookScope, id: WebhookId) -> StoreResult<Webhook> {
         self.read(transaction!(|sql| webhook(sql, scope, id).await))
             .await
     }
 
-    async fn enable_webhook(&self, scope: WebhookScope, id: WebhookId) -> StoreResult<Webhook> {
+    /// Makes a disabled webhook receive events again, and returns it. Any other webhook is unchanged.
+    pub async fn enable_webhook(&self, scope: WebhookScope, id: WebhookId) -> StoreResult<Webhook> {
         self.write(transaction!(|sql| enable(sql, scope, id).await))
             .await
     }
 
-    async fn delete_webhook(&self, scope: WebhookScope, id: WebhookId) -> StoreResult<u64> {
+    /// Deletes a webhook and its pending deliveries. Returns the number of those deliveries.
+    pub async fn delete_webhook(&self, scope: WebhookScope, id: WebhookId) -> StoreResult<u64> {
         self.write(transaction!(|sql| delete(sql, scope, id).await))
             .await
     }
 
-    async fn purge_webhooks(&self, ended_before: Timestamp, rows_max: usize) -> StoreResult<usize> {
+    /// Deletes what is left of removed and disabled webhooks. Gives up on the events of suspended
+    /// accounts that have waited since `ended_before`. Returns the number of changed rows, which is
+    /// 0 once nothing is left to do.
+    pub async fn purge_webhooks(
+        &self,
+        ended_before: Timestamp,
+        rows_max: usize,
+    ) -> StoreResult<usize> {
         self.write(transaction!(|sql| purge::purge(
             sql,
             ended_before,
@@ -644,7 +653,8 @@ impl WebhookStore for SqlStore {
             .await
     }
 
-    async fn queue_delivery(
+    /// Queues a delivery for one webhook, regardless of its subscriptions.
+    pub async fn queue_delivery(
         &self,
         webhook: WebhookId,
         delivery: WebhookDelivery,
@@ -655,7 +665,11 @@ impl WebhookStore for SqlStore {
         .await
     }
 
-    async fn claim_deliveries(
+    /// Reserves deliveries for the caller to send, up to `limit` in total. A reservation is called
+    /// a *lease*. For each webhook that has no lease yet, the oldest due delivery is leased. No
+    /// tenant gets more than `per_tenant_max` leases at once. The leases have the id `lease`, and
+    /// expire at `until`.
+    pub async fn claim_deliveries(
         &self,
         now: Timestamp,
         lease: u64,
@@ -683,7 +697,9 @@ impl WebhookStore for SqlStore {
             .await
     }
 
-    async fn is_claimed(
+    /// Returns whether a leased delivery should still be sent. That is the case if the webhook is
+    /// live, the delivery is pending, and no other sender has taken over the lease.
+    pub async fn is_claimed(
         &self,
         webhook: WebhookId,
         delivery: DeliveryId,
@@ -697,7 +713,9 @@ impl WebhookStore for SqlStore {
             .await
     }
 
-    async fn settle_delivery(
+    /// Records an attempt and releases the lease. Fails with `Conflict` if another sender has taken
+    /// over the lease, in which case that sender records its own result.
+    pub async fn settle_delivery(
         &self,
         webhook: WebhookId,
         lease: u64,
@@ -710,7 +728,8 @@ impl WebhookStore for SqlStore {
             .await
     }
 
-    async fn attempts_of(
+    /// Recent attempts, newest first.
+    pub async fn attempts_of(
         &self,
         webhook: WebhookId,
         limit: usize,

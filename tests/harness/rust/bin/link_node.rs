@@ -13,11 +13,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use muster_actors::ports::cluster::{Cluster, ClusterEvent, ClusterEventReceiver};
-use muster_actors::ports::environment::{Clock, Environment};
 use muster_cluster::links::metric_definitions::ClusterMetrics;
 use muster_cluster::links::nodes::ClusterNodes;
 use muster_node::config::{ConfigSources, LogConfig, LogFormat, cluster_secrets, load};
 use muster_node::{logging, metric_definitions};
+use muster_platform::environment::{Clock, Environment};
 use muster_platform::system_clock;
 use muster_protocol::base::json::Json;
 use muster_protocol::base::node_key::NodeKey;

@@ -13,6 +13,7 @@ use std::collections::hash_map::Entry;
 use std::sync::Arc;
 use std::time::Duration;
 
+use muster_platform::reply::Reply;
 use muster_protocol::agents::connection_role::ConnectionRole;
 use muster_protocol::base::database_history::CommitLoss;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
@@ -40,7 +41,6 @@ use crate::queues::{
     AppliedEvent, ClaimCaller, WorkerEvent, WorkerHandle, pool_topic, process_topic,
     revoked_payload, sticky_topic, version_topic,
 };
-use crate::runtime::reply::Reply;
 use crate::runtime::span;
 
 pub(super) const WORKER_EVENTS: [&str; 6] = [

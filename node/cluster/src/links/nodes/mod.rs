@@ -15,9 +15,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use muster_actors::ports::cluster::{ClusterEvent, ClusterEventReceiver};
-use muster_actors::ports::environment::Environment;
-use muster_actors::runtime;
-use muster_actors::runtime::failure_log::FailureLog;
+use muster_platform::environment::Environment;
+use muster_platform::failure_log::FailureLog;
 use muster_protocol::base::node_key::NodeKey;
 use muster_protocol::cluster::ClusterMembers;
 use muster_protocol::cluster::frame::{
@@ -167,7 +166,7 @@ impl ClusterNodes {
         let _ = nodes.link_supervisor.set(supervisor);
 
         let failed = nodes.failed.clone();
-        runtime::spawn(async move {
+        muster_platform::spawn(async move {
             let _ = supervisor_handle.await;
             failed.cancel();
         });

@@ -7,7 +7,7 @@ use tokio::sync::watch;
 use super::*;
 
 /// Makes the store's pool open four connections, and leaves them idle.
-async fn four_connections(store: &SqlStore) {
+async fn four_connections(store: &Store) {
     let borrowed = &AtomicUsize::new(0);
     let borrow = |_| {
         pool(store).read(|connection| async move {
@@ -38,7 +38,7 @@ async fn wait_often(c: pool::PooledConnection) -> Result<(), pool::SqlFailure> {
 #[tokio::test]
 async fn a_call_that_waits_several_times_costs_no_other_connection() {
     let server = Server::start_without_fsync();
-    let store = SqlStore::postgres(&server.database("slow"), None, &impatient())
+    let store = Store::postgres(&server.database("slow"), None, &impatient())
         .await
         .unwrap();
     store.create_user(user(1)).await.unwrap();
@@ -129,7 +129,7 @@ async fn connections_to_a_server_that_hangs_are_made_anew_in_the_same_call() {
         store_call_timeout_ms: PATIENCE_MS,
         ..impatient()
     };
-    let store = SqlStore::postgres(&url, None, &limits).await.unwrap();
+    let store = Store::postgres(&url, None, &limits).await.unwrap();
 
     for (n, writes) in [(1, false), (2, true)] {
         store.create_user(user(n)).await.unwrap();

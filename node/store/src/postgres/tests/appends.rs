@@ -3,7 +3,7 @@
 use super::*;
 
 /// Opens a store with `count` claimed streams, each of which has one chunk.
-pub async fn with_streams(url: &str, count: u8) -> (SqlStore, Vec<(TaskId, u64)>) {
+pub async fn with_streams(url: &str, count: u8) -> (Store, Vec<(TaskId, u64)>) {
     let store = open(url).await;
     let client = add_agent(&store, 201, None).await;
     let provider = add_agent(&store, 202, None).await;

@@ -3,11 +3,11 @@
 use std::collections::BTreeSet;
 use std::sync::atomic::AtomicU16;
 
-use muster_actors::ports::store::AnalyticsStore;
 use muster_protocol::base::node_key::NodeKey;
 use muster_protocol::cluster::registry::Registration;
 
 use super::*;
+use crate::types::AnalyticsStore;
 
 /// Simulates a host name that moves between servers. New connections to its port go to the server
 /// that was set last, while open connections stay with their server.
@@ -49,7 +49,7 @@ impl Name {
 
 /// Increments a counter in the database until `stop` is set. Returns the number of acknowledged
 /// increments, and the number with an unknown outcome.
-async fn count(store: &SqlStore, n: i64, stop: &AtomicBool) -> (i64, i64) {
+async fn count(store: &Store, n: i64, stop: &AtomicBool) -> (i64, i64) {
     let mut done = 0;
     let mut unknown = 0;
     while !stop.load(Ordering::Relaxed) {
@@ -73,7 +73,7 @@ async fn count(store: &SqlStore, n: i64, stop: &AtomicBool) -> (i64, i64) {
 }
 
 /// Waits until a store takes writes over every pool.
-async fn until_writable(store: &SqlStore, figures: &SqlAnalytics) {
+async fn until_writable(store: &Store, figures: &SqlAnalytics) {
     let begun = monotonic_ms();
     loop {
         let (calls, loads) = tokio::join!(
@@ -98,8 +98,8 @@ async fn a_standby_takes_over_under_load_and_nothing_acknowledged_is_lost_or_don
     let figures = nodes
         .each_ref()
         .map(|node| node.open_analytics(&Limits::default()).unwrap());
-    let client = add_agent(&*nodes[0], 1, None).await;
-    let provider = add_agent(&*nodes[0], 2, None).await;
+    let client = add_agent(&nodes[0], 1, None).await;
+    let provider = add_agent(&nodes[0], 2, None).await;
     let sql = "CREATE TABLE counted (id bigint PRIMARY KEY, n bigint); INSERT INTO counted SELECT n, 0 FROM generate_series(0, 7) n";
     let _none = primary.query("fleet", sql);
     let standby = primary.standby();
@@ -228,7 +228,7 @@ async fn of_several_hosts_the_one_that_takes_writes_is_found() {
     assert_eq!(standby.query("fleet", "SELECT count(*) FROM users"), "2");
     store.close().await;
 
-    let refused = SqlStore::postgres(
+    let refused = Store::postgres(
         &format!("{url}?target_session_attrs=read-only"),
         None,
         &impatient(),
@@ -249,7 +249,7 @@ async fn what_no_standby_has_confirmed_is_not_acknowledged() {
     let url = primary.database("fleet");
     let mut standby = primary.standby();
     primary.confirm_by_standby(true);
-    let store = SqlStore::postgres(&url, None, &impatient()).await.unwrap();
+    let store = Store::postgres(&url, None, &impatient()).await.unwrap();
     assert_eq!(store.create_user(user(1)).await, Ok(()));
     standby.stop_immediately();
 
@@ -288,7 +288,7 @@ async fn all_pools_together_open_no_more_connections_than_the_limit() {
 
     let server = Server::start_without_fsync();
     let limits = patient();
-    let store = SqlStore::postgres(&server.database("counted"), None, &limits)
+    let store = Store::postgres(&server.database("counted"), None, &limits)
         .await
         .unwrap();
     let figures = store.open_analytics(&limits).unwrap();
@@ -351,7 +351,7 @@ async fn a_node_renews_its_membership_while_calls_hold_all_their_connections() {
         ..Limits::default()
     };
     assert_eq!(PoolSizes::divide(limits.store_connections_max).calls, 1);
-    let store = &SqlStore::postgres(&server.database("busy"), None, &limits)
+    let store = &Store::postgres(&server.database("busy"), None, &limits)
         .await
         .unwrap();
     let registration = &Registration {
@@ -392,7 +392,7 @@ async fn a_role_that_may_not_make_tables_is_told_the_grant() {
         &format!("postgres:{}@", muster_test_postgres::PASSWORD),
         "ada:only-for-ada@",
     );
-    let refused = SqlStore::postgres(&own, None, &impatient())
+    let refused = Store::postgres(&own, None, &impatient())
         .await
         .err()
         .unwrap()

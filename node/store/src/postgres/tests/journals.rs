@@ -4,7 +4,7 @@ use super::appends::with_streams;
 use super::*;
 
 async fn append_each(
-    store: &SqlStore,
+    store: &Store,
     (id, epoch): (TaskId, u64),
     seqs: std::ops::RangeInclusive<u64>,
 ) {
@@ -15,7 +15,7 @@ async fn append_each(
     }
 }
 
-async fn assert_has(store: &SqlStore, id: TaskId, last_seq: u64) {
+async fn assert_has(store: &Store, id: TaskId, last_seq: u64) {
     assert_eq!(
         store
             .read_chunks(id, 0, u64::MAX, usize::MAX)
@@ -130,7 +130,7 @@ async fn full_journals_are_compacted_while_their_streams_grow_and_are_read() {
     let server = Server::start_without_fsync();
     let url = server.database("filled");
     let (reader, streams) = with_streams(&url, 4).await;
-    let writer = SqlStore::postgres(
+    let writer = Store::postgres(
         &url,
         None,
         &Limits {

@@ -1,10 +1,9 @@
 //! Tests that lock waits are short and do not block unrelated calls.
 
-use muster_actors::ports::store::{StreamTicket, StreamTicketStore};
-
 use super::*;
 use crate::migrations::tests::migrate_beyond;
 use crate::tables::streams::tickets;
+use crate::types::StreamTicket;
 
 #[tokio::test]
 async fn a_migration_that_waits_for_a_long_reader_keeps_nobody_else_from_reading() {

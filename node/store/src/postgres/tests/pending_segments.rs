@@ -1,17 +1,16 @@
 //! Tests segments that become visible later than their stream's row, as in Citus's two-phase
 //! commit, and segments that are lost.
 
-use muster_actors::ports::store::erasure::{ErasureStore, TaskSelection};
-
 use super::appends::with_streams;
 use super::*;
+use crate::types::TaskSelection;
 
 const DATABASE: &str = "pending";
 const HIDE: &str =
     "CREATE TABLE hidden AS SELECT * FROM stream_segments; DELETE FROM stream_segments";
 
 /// Two streams. The first has 20 chunks, most of them in a segment.
-async fn with_segment() -> (Server, SqlStore, Vec<(TaskId, u64)>) {
+async fn with_segment() -> (Server, Store, Vec<(TaskId, u64)>) {
     let server = Server::start_without_fsync();
     let url = server.database(DATABASE);
     let (writer, mut streams) = with_streams(&url, 2).await;
@@ -23,7 +22,7 @@ async fn with_segment() -> (Server, SqlStore, Vec<(TaskId, u64)>) {
         store_call_timeout_ms: 4_000,
         ..Limits::default()
     };
-    let store = SqlStore::postgres(&url, None, &limits).await.unwrap();
+    let store = Store::postgres(&url, None, &limits).await.unwrap();
     streams[0].1 = store.claim_stream(streams[0].0, 0, 0).await.unwrap().epoch;
     assert_eq!(count_segments(&server), "1");
     let _looks_like_citus = server.query(DATABASE, "CREATE TABLE pg_dist_partition ()");
@@ -34,7 +33,7 @@ fn count_segments(server: &Server) -> String {
     server.query(DATABASE, "SELECT count(*) FROM stream_segments")
 }
 
-async fn cancel(store: &SqlStore, (task, epoch): (TaskId, u64)) {
+async fn cancel(store: &Store, (task, epoch): (TaskId, u64)) {
     store
         .finish_task(conformance::streams::cancel(task, epoch, 20, 60))
         .await

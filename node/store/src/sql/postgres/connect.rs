@@ -5,7 +5,6 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use muster_actors::ports::store::{StoreError, StoreResult};
 use muster_platform::reloading::Reloading;
 use muster_protocol::limits::Limits;
 use tokio_postgres::config::SslMode;
@@ -13,6 +12,7 @@ use tokio_postgres_rustls::MakeRustlsConnect;
 
 use super::passfile::PasswordFile;
 use super::tls::{PostgresTls, VerifyMode};
+use crate::{StoreError, StoreResult};
 
 /// The `[store]` settings that concern PostgreSQL.
 #[derive(Clone, Copy, Default)]

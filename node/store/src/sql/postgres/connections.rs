@@ -8,8 +8,6 @@ use deadpool_postgres::{
     Hook, HookError, Manager, ManagerConfig, Object, PoolError, QueueMode, RecyclingMethod,
     Runtime, TimeoutType, Timeouts,
 };
-use muster_actors::ports::store::{StoreError, StoreResult};
-use muster_actors::runtime;
 use parking_lot::Mutex;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio_postgres::error::SqlState;
@@ -18,6 +16,7 @@ use super::connect::ConnectionTarget;
 use super::permits::ResizableSemaphore;
 use super::servers::ServerFinder;
 use crate::sql::failure::SqlFailure;
+use crate::{StoreError, StoreResult};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The connect timeout of a pool that already has connections. It is short because waiting for an
@@ -190,7 +189,7 @@ impl PoolConnections {
         );
 
         let permits = Arc::downgrade(&self.permits);
-        runtime::spawn(async move {
+        muster_platform::spawn(async move {
             tokio::time::sleep(GROWTH_INTERVAL).await;
             while permits.upgrade().is_some_and(|permits| permits.raise()) {
                 tokio::time::sleep(GROWTH_INTERVAL).await;

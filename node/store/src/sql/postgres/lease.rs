@@ -16,7 +16,6 @@ use std::time::Duration;
 
 use deadpool_postgres::Object;
 use futures_util::future::{BoxFuture, MaybeDone, maybe_done, try_join};
-use muster_actors::ports::store::StoreError;
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, watch};
 use tokio_postgres::Row;
@@ -27,6 +26,7 @@ use super::connections::BorrowedConnection;
 use super::parameters::{EncodedParameter, Parameter};
 use super::pooler::{Pooler, PreparedStatement};
 use super::witness::{SERVER_START_TIME, ServerName, WitnessMark};
+use crate::StoreError;
 use crate::sql::failure::SqlFailure;
 
 /// The future of a running statement. It is boxed, because a transaction with many statements would

@@ -2,10 +2,10 @@
 
 use std::error::Error;
 
-use muster_actors::ports::store::StoreError;
 use tokio_postgres::types::private::BytesMut;
 use tokio_postgres::types::{IsNull, ToSql, Type, to_sql_checked};
 
+use crate::StoreError;
 use crate::sql::failure::SqlFailure;
 
 pub type Parameter<'a> = &'a (dyn ToSql + Sync);

@@ -22,8 +22,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use muster_actors::ports::store::{StoreError, StoreResult};
-use muster_actors::runtime::background;
+use muster_platform::background;
 use muster_protocol::limits::Limits;
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -37,8 +36,8 @@ use super::retries::{CallRetries, prepare_retry};
 use super::session::{PlanningMode, reply_timeout, session_settings};
 use super::tickets::{TicketIssuer, WriteTicket};
 use super::witness::{OwnCommit, Witness, WitnessMark};
-use crate::metrics;
 pub use crate::sql::failure::SqlFailure;
+use crate::{StoreError, StoreResult, metrics};
 
 /// How long a background job waits for another background job to return its connection.
 const BACKGROUND_WAIT: Duration = Duration::from_millis(100);

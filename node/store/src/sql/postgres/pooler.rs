@@ -7,7 +7,7 @@
 
 use std::sync::Arc;
 
-use muster_actors::runtime::cache::Cache;
+use muster_platform::cache::Cache;
 use tokio_postgres::types::Type;
 use tokio_postgres::{Client, Error, Row, Statement};
 

@@ -7,13 +7,13 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use muster_actors::ports::store::StoreError;
 use tokio_postgres::{Client, SimpleQueryMessage};
 
 use super::connect::ConnectionTarget;
 use super::retries::CallRetries;
 use super::servers::ServerFinder;
 use super::session::quote_identifier;
+use crate::StoreError;
 use crate::sql::failure::SqlFailure;
 
 /// The timeout for steps that involve the probe's second connection. A session-mode pooler that has

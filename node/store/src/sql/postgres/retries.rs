@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use muster_actors::ports::store::{StoreError, StoreResult};
 use muster_protocol::base::backoff::Backoff;
 use tokio_postgres::error::SqlState;
 
 use super::lease::ConnectionLease;
 use crate::sql::failure::SqlFailure;
+use crate::{StoreError, StoreResult};
 
 const BACKOFF: Backoff = Backoff {
     first_ms: 5,

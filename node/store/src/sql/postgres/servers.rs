@@ -19,7 +19,6 @@ use deadpool_postgres::Connect;
 use futures_util::StreamExt;
 use futures_util::future::{BoxFuture, join_all};
 use futures_util::stream::FuturesUnordered;
-use muster_actors::runtime;
 use parking_lot::Mutex;
 use tokio::net::lookup_host;
 use tokio::task::JoinHandle;
@@ -161,7 +160,7 @@ impl ServerFinder {
 
         let connected = candidate_config.connect(self.secrets.tls.current()).await;
         let connected = connected.map(|(client, connection)| {
-            let connection_task = runtime::spawn(async move {
+            let connection_task = muster_platform::spawn(async move {
                 if let Err(error) = connection.await {
                     tracing::warn!(%error, "a connection to the database has ended");
                 }

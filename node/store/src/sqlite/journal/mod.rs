@@ -31,7 +31,6 @@ use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
 use foldhash::fast::RandomState;
-use muster_actors::ports::store::{StoreError, StoreResult, StreamAppend};
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::streams::chunk::Chunk;
 use parking_lot::Mutex;
@@ -46,6 +45,8 @@ use crate::append::head::StoredStreamHead;
 use crate::append::{BeginTasks, checkpoints};
 use crate::sql::sqlite::{SqliteConnection, execute, sql_error};
 use crate::sql::{Sql, ready};
+use crate::types::StreamAppend;
+use crate::{StoreError, StoreResult};
 
 /// Minimum size of a compaction slice, measured by [`Chunk::memory_bytes`].
 const SLICE_BYTES_MIN: usize = 64 * 1024;

@@ -11,13 +11,13 @@ use std::collections::HashMap;
 use std::collections::hash_map::Entry;
 use std::ops::Range;
 
-use muster_actors::ports::store::StoreResult;
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::streams::chunk::Chunk;
 use rusqlite::Connection;
 
 use super::codec::{self, JournalRecord, OpenStreams, SalvagedRecord};
 use super::memtable::{Memtable, MemtableTail};
+use crate::StoreResult;
 use crate::append::head::StoredStreamHead;
 use crate::damage::Damage;
 use crate::logs::codec::LOST_CHUNKS_MAX;

@@ -5,14 +5,14 @@ use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use muster_actors::ports::store::{CommitUrgency, Store, StreamStore};
+use muster_platform::group_commit::CommitUrgency;
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::limits::Limits;
 use proptest::prelude::*;
 
 use super::*;
-use crate::SqlStore;
+use crate::Store;
 use crate::conformance::{append, template};
 use crate::damage::Damage;
 use crate::sql::{Sql, ready, transaction, values};
@@ -520,7 +520,7 @@ fn compacting() -> Limits {
     }
 }
 
-async fn stream_of(store: &SqlStore, number: u8) -> StoreResult<TaskId> {
+async fn stream_of(store: &Store, number: u8) -> StoreResult<TaskId> {
     let id = task(number);
     let make = transaction!(|sql| {
         sql.execute("PRAGMA defer_foreign_keys = 1", &[]).await?;
@@ -539,7 +539,7 @@ async fn stream_of(store: &SqlStore, number: u8) -> StoreResult<TaskId> {
     store.write(make).await
 }
 
-async fn bodies(store: &SqlStore, id: TaskId) -> Vec<Chunk> {
+async fn bodies(store: &Store, id: TaskId) -> Vec<Chunk> {
     store
         .read_chunks(id, 0, u64::MAX >> 1, usize::MAX)
         .await
@@ -551,7 +551,7 @@ async fn bodies(store: &SqlStore, id: TaskId) -> Vec<Chunk> {
 async fn a_copy_of_the_files_has_what_was_acknowledged() {
     for limits in [Limits::default(), compacting()] {
         let folders = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-        let store = SqlStore::embedded(folders.0.path(), &limits).unwrap();
+        let store = Store::embedded(folders.0.path(), &limits).unwrap();
         let mut expected = Vec::new();
         for number in 1..=3 {
             let id = stream_of(&store, number).await.unwrap();
@@ -568,7 +568,7 @@ async fn a_copy_of_the_files_has_what_was_acknowledged() {
             std::fs::copy(folders.0.path().join(name), folders.1.path().join(name)).unwrap();
         }
 
-        let copy = SqlStore::embedded(folders.1.path(), &limits).unwrap();
+        let copy = Store::embedded(folders.1.path(), &limits).unwrap();
         for (id, chunks) in expected {
             assert_eq!(chunks.len(), 40);
             assert_eq!(bodies(&copy, id).await, chunks);
@@ -602,7 +602,7 @@ async fn a_copy_of_the_files_has_what_was_acknowledged() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_reader_misses_nothing_while_chunks_are_moved() {
     let folder = tempfile::tempdir().unwrap();
-    let store = Arc::new(SqlStore::embedded(folder.path(), &compacting()).unwrap());
+    let store = Arc::new(Store::embedded(folder.path(), &compacting()).unwrap());
     let id = stream_of(&store, 1).await.unwrap();
     let other = stream_of(&store, 2).await.unwrap();
     let ended = Arc::new(AtomicBool::new(false));
@@ -641,12 +641,12 @@ async fn a_reader_misses_nothing_while_chunks_are_moved() {
 
     for seq in 1..=400 {
         append(
-            &*store,
+            &store,
             appended(id, 1, vec![chunk(seq, Some(format!("k{seq}")), 10)]),
         )
         .await
         .unwrap();
-        append(&*store, appended(other, 1, vec![chunk(seq, None, 300)]))
+        append(&store, appended(other, 1, vec![chunk(seq, None, 300)]))
             .await
             .unwrap();
     }
@@ -660,7 +660,7 @@ async fn a_reader_misses_nothing_while_chunks_are_moved() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_transaction_that_fails_leaves_memory_as_the_disk_is() {
     let folder = tempfile::tempdir().unwrap();
-    let store = SqlStore::embedded(folder.path(), &Limits::default()).unwrap();
+    let store = Store::embedded(folder.path(), &Limits::default()).unwrap();
     let id = stream_of(&store, 1).await.unwrap();
     append(
         &store,
@@ -719,7 +719,7 @@ async fn a_transaction_that_fails_leaves_memory_as_the_disk_is() {
 
     // The store holds the lock of the folder.
     drop(store);
-    let store = SqlStore::embedded(folder.path(), &Limits::default()).unwrap();
+    let store = Store::embedded(folder.path(), &Limits::default()).unwrap();
     assert_eq!(
         bodies(&store, id).await.len() as u64,
         last + 1,

@@ -5,15 +5,14 @@
 
 use std::sync::Arc;
 
-use muster_actors::ports::store::StoreResult;
-use muster_actors::runtime::cache::Cache;
+use muster_platform::cache::Cache;
 use muster_protocol::agents::account::{SecretHash, StoredCredential};
 use muster_protocol::agents::agent::Agent;
 use tokio::sync::OnceCell;
 
 use super::credentials::caller_by_hash;
-use crate::SqlStore;
 use crate::sql::transaction;
+use crate::{Store, StoreResult};
 
 const PENDING_LOOKUPS_MAX: usize = 1_024;
 
@@ -29,7 +28,7 @@ impl Default for CallerLookups {
     }
 }
 
-impl SqlStore {
+impl Store {
     pub(crate) async fn look_up_caller(&self, hash: SecretHash) -> CallerLookupResult {
         let pending_lookups = self.caller_lookups.0.clone();
         let lookup = pending_lookups.upsert(*hash.as_bytes(), |lookup| lookup.clone());

@@ -8,7 +8,6 @@
 
 use std::collections::HashMap;
 
-use muster_actors::ports::store::StoreError;
 use muster_protocol::agents::account::{
     CredentialKind, CredentialOwner, SecretHash, StoredCredential,
 };
@@ -17,16 +16,16 @@ use muster_protocol::base::error_code::Refusal;
 use muster_protocol::base::ids::CredentialId;
 use muster_protocol::base::time::Timestamp;
 
+use crate::StoreError;
 use crate::sql::{Row, Sql, SqlFailure, Value, values};
 use crate::tables::accounts::users;
-use crate::tables::agents;
 use crate::tables::agents::credential_rows::{
     CREDENTIAL_COLUMNS, insert_credential, read_credential,
 };
 use crate::tables::owners::{self, lock_issuer, lock_user, owner_columns};
 use crate::tables::realtime::apps;
-use crate::tables::revocations;
 use crate::tables::webhooks::removal;
+use crate::tables::{agents, revocations};
 
 /// Locks the owner's row, so that only one transaction at a time adds to the owner's resources.
 async fn lock_owner(sql: &Sql<'_>, owner: CredentialOwner) -> Result<(), SqlFailure> {

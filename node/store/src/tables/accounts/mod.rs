@@ -1,4 +1,4 @@
-//! Implements `AccountStore`, the store's interface to users, agents and their credentials.
+//! Stores users, agents and their credentials.
 
 pub mod caller_lookups;
 pub(crate) mod credentials;
@@ -7,12 +7,6 @@ pub(crate) mod users;
 
 use std::collections::HashSet;
 
-use async_trait::async_trait;
-use muster_actors::ports::store::revocations::RevocationStore;
-use muster_actors::ports::store::{
-    AccountStore, BlockedPairs, CapabilitySearch, PageRequest, ResultPage, Seller, StoreResult,
-    Suspension,
-};
 use muster_protocol::agents::account::{CredentialOwner, SecretHash, StoredCredential, User};
 use muster_protocol::agents::agent::{Agent, AgentStatus};
 use muster_protocol::agents::audience::Viewer;
@@ -22,9 +16,10 @@ use muster_protocol::base::time::Timestamp;
 use muster_protocol::signing::PublicKey;
 
 use super::{agents, revocations};
-use crate::SqlStore;
 use crate::sql::{Sql, SqlFailure, transaction, values};
 use crate::tables::agents::credential_rows::{CREDENTIAL_COLUMNS, read_credential};
+use crate::types::{BlockedPairs, CapabilitySearch, PageRequest, ResultPage, Seller, Suspension};
+use crate::{Store, StoreResult};
 
 /// Returns the hash of the operator's token. If no hash is stored yet, stores `initial_hash`.
 pub async fn operator_hash(
@@ -52,19 +47,22 @@ pub async fn check_writable(sql: &Sql<'_>, now: Timestamp) -> Result<(), SqlFail
     Ok(())
 }
 
-#[async_trait]
-impl RevocationStore for SqlStore {
-    async fn record_revocation(&self, id: CredentialId, at: Timestamp) -> StoreResult<()> {
+impl Store {
+    pub async fn record_revocation(&self, id: CredentialId, at: Timestamp) -> StoreResult<()> {
         self.write(transaction!(|sql| revocations::record(sql, id, at).await))
             .await
     }
 
-    async fn revocation_time(&self, id: CredentialId) -> StoreResult<Option<Timestamp>> {
+    /// Returns the latest time that was recorded for this id.
+    pub async fn revocation_time(&self, id: CredentialId) -> StoreResult<Option<Timestamp>> {
         self.read(transaction!(|sql| revocations::time_of(sql, id).await))
             .await
     }
 
-    async fn rotate_with_overlap(
+    /// Rotates a credential, but lets `old` and its sessions work until `overlap_ends_at`. Returns
+    /// the new credential as stored. Fails with `LimitReached` if the owner would have more than
+    /// `live_max` valid credentials.
+    pub async fn rotate_with_overlap(
         &self,
         old: CredentialId,
         new: StoredCredential,
@@ -85,29 +83,31 @@ impl RevocationStore for SqlStore {
     }
 }
 
-#[async_trait]
-impl AccountStore for SqlStore {
-    async fn operator_hash(&self, first: SecretHash) -> StoreResult<SecretHash> {
+impl Store {
+    /// Stores the hash of the operator's token unless one exists. Returns the stored hash.
+    pub async fn operator_hash(&self, first: SecretHash) -> StoreResult<SecretHash> {
         self.write(transaction!(|sql| operator_hash(sql, first).await))
             .await
     }
 
-    async fn create_user(&self, user: User) -> StoreResult<()> {
+    pub async fn create_user(&self, user: User) -> StoreResult<()> {
         self.write(transaction!(|sql| users::create(sql, &user).await))
             .await
     }
 
-    async fn user(&self, id: UserId) -> StoreResult<User> {
+    pub async fn user(&self, id: UserId) -> StoreResult<User> {
         self.read(transaction!(|sql| users::get_user(sql, id).await))
             .await
     }
 
-    async fn users(&self, page: PageRequest) -> StoreResult<ResultPage<User>> {
+    pub async fn users(&self, page: PageRequest) -> StoreResult<ResultPage<User>> {
         self.read(transaction!(|sql| users::list(sql, &page).await))
             .await
     }
 
-    async fn suspend_user(
+    /// Suspends a user and the user's agents. If `is_suspended` is false, lifts the suspension, and
+    /// gives each agent its former status back.
+    pub async fn suspend_user(
         &self,
         id: UserId,
         is_suspended: bool,
@@ -123,7 +123,13 @@ impl AccountStore for SqlStore {
         .await
     }
 
-    async fn create_credential(
+    /// Adds a credential. An owner may have up to `live_max` valid keys and tokens, plus up to
+    /// `live_max` sessions.
+    ///
+    /// At the limit, a new key is rejected. A new session is accepted, but the oldest session is
+    /// revoked to make room, and its id is returned. Fails with `NotFound` if the new credential's
+    /// parent or issuer is no longer valid.
+    pub async fn create_credential(
         &self,
         credential: StoredCredential,
         hash: SecretHash,
@@ -139,7 +145,9 @@ impl AccountStore for SqlStore {
             .await
     }
 
-    async fn purge_credentials(
+    /// Deletes up to `rows_max` credentials that ended before `ended_before`, unless a webhook needs them.
+    /// Returns the number of credentials deleted.
+    pub async fn purge_credentials(
         &self,
         ended_before: Timestamp,
         rows_max: usize,
@@ -153,14 +161,17 @@ impl AccountStore for SqlStore {
             .await
     }
 
-    async fn caller_by_hash(
+    /// Looks up a credential, and its agent if it belongs to one. Fails with `Suspended` for the
+    /// token of a suspended user.
+    pub async fn caller_by_hash(
         &self,
         hash: SecretHash,
     ) -> StoreResult<(StoredCredential, Option<Agent>)> {
         self.look_up_caller(hash).await
     }
 
-    async fn credential(&self, id: CredentialId) -> StoreResult<StoredCredential> {
+    /// Reads a credential, even a revoked one.
+    pub async fn credential(&self, id: CredentialId) -> StoreResult<StoredCredential> {
         let query = format!("SELECT {CREDENTIAL_COLUMNS} FROM credentials WHERE id = ?1");
         self.read(transaction!(|sql| sql
             .one(&query, &values![id], read_credential)
@@ -168,14 +179,24 @@ impl AccountStore for SqlStore {
             .await
     }
 
-    async fn credentials_of(&self, owner: CredentialOwner) -> StoreResult<Vec<StoredCredential>> {
+    /// Lists an owner's credentials, including revoked ones.
+    pub async fn credentials_of(
+        &self,
+        owner: CredentialOwner,
+    ) -> StoreResult<Vec<StoredCredential>> {
         self.read(transaction!(
             |sql| credentials::credentials_of(sql, owner).await
         ))
         .await
     }
 
-    async fn credentials_ended_since(
+    /// Lists the credentials that were revoked at or after the time `at`, oldest first. To get the
+    /// next page, pass the last entry's time as `at` and its id as `after`.
+    ///
+    /// A revocation can appear with a slightly older time, because of a slow commit or a node whose
+    /// clock is behind. A caller that polls should therefore start each poll a little before the
+    /// end of its previous poll.
+    pub async fn credentials_ended_since(
         &self,
         at: Timestamp,
         after: Option<CredentialId>,
@@ -188,7 +209,17 @@ impl AccountStore for SqlStore {
             .await
     }
 
-    async fn revoke_credential(
+    /// Revokes a credential, and deletes the webhooks that were created with it. Returns all
+    /// revoked ids, including those of app keys.
+    ///
+    /// Revoking an agent's key also revokes the credentials that were derived from the key. These
+    /// are the key's sessions and the keys that it issued, and in turn everything derived from
+    /// those.
+    ///
+    /// A user's token may have been used to register many agents, which would all lose their keys
+    /// if the derived credentials were revoked. Revoking a user's token therefore revokes the
+    /// derived credentials only if `include_derived` is set.
+    pub async fn revoke_credential(
         &self,
         owner: CredentialOwner,
         id: CredentialId,
@@ -202,7 +233,9 @@ impl AccountStore for SqlStore {
             .await
     }
 
-    async fn live_keys_made_by(
+    /// Returns the agent keys and app keys that still work, and that were created with this
+    /// credential, directly or indirectly.
+    pub async fn live_keys_made_by(
         &self,
         id: CredentialId,
         now: Timestamp,
@@ -214,7 +247,10 @@ impl AccountStore for SqlStore {
             .await
     }
 
-    async fn rotate_credential(
+    /// Replaces the credential `old` with `new`. This revokes `old` and its sessions. Everything
+    /// else that was created with `old` is transferred to `new`. Returns the new credential as
+    /// stored, and the revoked ids.
+    pub async fn rotate_credential(
         &self,
         old: CredentialId,
         new: StoredCredential,
@@ -230,7 +266,9 @@ impl AccountStore for SqlStore {
             .await
     }
 
-    async fn create_agent(
+    /// Adds an agent with its first key. The agent's DID (its public name) must be unique. Fails
+    /// with `NotFound` if the credential that issued the key is no longer live.
+    pub async fn create_agent(
         &self,
         agent: Agent,
         key: StoredCredential,
@@ -248,39 +286,53 @@ impl AccountStore for SqlStore {
             .await
     }
 
-    async fn agent(&self, id: AgentId) -> StoreResult<Agent> {
+    pub async fn agent(&self, id: AgentId) -> StoreResult<Agent> {
         self.read(transaction!(|sql| agents::agent(sql, id).await))
             .await
     }
 
-    async fn agent_by_did(&self, did: &str) -> StoreResult<Agent> {
+    pub async fn agent_by_did(&self, did: &str) -> StoreResult<Agent> {
         let did = did.to_owned();
         self.read(transaction!(|sql| agents::agent_by_did(sql, &did).await))
             .await
     }
 
-    async fn agents(&self, page: PageRequest) -> StoreResult<ResultPage<Agent>> {
+    pub async fn agents(&self, page: PageRequest) -> StoreResult<ResultPage<Agent>> {
         self.read(transaction!(|sql| agents::agents(sql, &page).await))
             .await
     }
 
-    async fn agents_of(&self, user: UserId, page: PageRequest) -> StoreResult<ResultPage<Agent>> {
+    pub async fn agents_of(
+        &self,
+        user: UserId,
+        page: PageRequest,
+    ) -> StoreResult<ResultPage<Agent>> {
         self.read(transaction!(|sql| agents::agents_of(sql, user, &page).await))
             .await
     }
 
-    async fn claim_agent(&self, id: AgentId, user: UserId, now: Timestamp) -> StoreResult<Agent> {
+    /// Makes `user` the owner of an agent that has no owner yet. The tasks and hirings that the
+    /// agent has created are assigned to the user too.
+    pub async fn claim_agent(
+        &self,
+        id: AgentId,
+        user: UserId,
+        now: Timestamp,
+    ) -> StoreResult<Agent> {
         self.write(transaction!(
             |sql| agents::claim_agent(sql, id, user, now).await
         ))
         .await
     }
 
-    async fn update_agent(&self, previous: &Agent, updated: Agent) -> StoreResult<()> {
+    /// Replaces an agent's editable fields, unless the agent has changed since
+    /// `previous.updated_at`.
+    pub async fn update_agent(&self, previous: &Agent, updated: Agent) -> StoreResult<()> {
         super::messages::handler_tasks::update_agent(self, previous.clone(), updated).await
     }
 
-    async fn is_former_key_of(&self, id: AgentId, key: PublicKey) -> StoreResult<bool> {
+    /// Returns whether `key` is a former signing key of the agent.
+    pub async fn is_former_key_of(&self, id: AgentId, key: PublicKey) -> StoreResult<bool> {
         self.read(transaction!(|sql| agents::is_former_public_key(
             sql, id, &key
         )
@@ -288,7 +340,10 @@ impl AccountStore for SqlStore {
             .await
     }
 
-    async fn set_agent_status(
+    /// Sets an agent's status. Banning an agent deletes its webhooks, and expires the open messages
+    /// that it has sent. While an agent is suspended, its webhooks receive only the event about the
+    /// suspension, and their other events wait.
+    pub async fn set_agent_status(
         &self,
         id: AgentId,
         status: AgentStatus,
@@ -301,7 +356,9 @@ impl AccountStore for SqlStore {
             .await
     }
 
-    async fn agents_stopped_since(
+    /// Lists the agents that are not allowed to connect and were updated since `at`. The order and
+    /// the cursor work as in [`Self::credentials_ended_since`].
+    pub async fn agents_stopped_since(
         &self,
         at: Timestamp,
         after: Option<AgentId>,
@@ -314,12 +371,15 @@ impl AccountStore for SqlStore {
             .await
     }
 
-    async fn set_last_seen(&self, id: AgentId, now: Timestamp) -> StoreResult<()> {
+    /// Records when an agent was last online.
+    pub async fn set_last_seen(&self, id: AgentId, now: Timestamp) -> StoreResult<()> {
         self.write(transaction!(|sql| agents::set_last_seen(sql, id, now).await))
             .await
     }
 
-    async fn find_agents(
+    /// Lists the matching agents that are visible to `viewer` and are not in `except`, best match
+    /// first.
+    pub async fn find_agents(
         &self,
         query: &DiscoveryQuery,
         viewer: &Viewer,
@@ -336,7 +396,13 @@ impl AccountStore for SqlStore {
             .await
     }
 
-    async fn public_sellers(&self, capability: String, limit: usize) -> StoreResult<Vec<Seller>> {
+    /// Lists the active agents that have a capability and that everybody may see. If there are more
+    /// than `limit`, those with the lowest reputations may be left out.
+    pub async fn public_sellers(
+        &self,
+        capability: String,
+        limit: usize,
+    ) -> StoreResult<Vec<Seller>> {
         let query = DiscoveryQuery {
             capability: Some(capability),
             ..DiscoveryQuery::default()
@@ -347,7 +413,7 @@ impl AccountStore for SqlStore {
         .await
     }
 
-    async fn served_capabilities(&self, search: CapabilitySearch) -> StoreResult<Vec<String>> {
+    pub async fn served_capabilities(&self, search: CapabilitySearch) -> StoreResult<Vec<String>> {
         self.read(transaction!(|sql| agents::served_capabilities(
             sql, &search
         )
@@ -355,12 +421,15 @@ impl AccountStore for SqlStore {
             .await
     }
 
-    async fn capabilities(&self, limit: usize) -> StoreResult<Vec<(String, u64)>> {
+    /// Lists the capabilities of active public agents, each with its number of agents, most common
+    /// first.
+    pub async fn capabilities(&self, limit: usize) -> StoreResult<Vec<(String, u64)>> {
         self.read(transaction!(|sql| agents::capabilities(sql, limit).await))
             .await
     }
 
-    async fn block(
+    /// Blocks `other`, permanently if `until` is `None`.
+    pub async fn block(
         &self,
         blocker: AgentId,
         other: AgentId,
@@ -374,14 +443,15 @@ impl AccountStore for SqlStore {
             .await
     }
 
-    async fn unblock(&self, blocker: AgentId, other: AgentId) -> StoreResult<()> {
+    pub async fn unblock(&self, blocker: AgentId, other: AgentId) -> StoreResult<()> {
         self.write(transaction!(
             |sql| agents::unblock(sql, blocker, other).await
         ))
         .await
     }
 
-    async fn blocks_by(
+    /// Lists the agents that `agent` blocks, each with the block's expiry.
+    pub async fn blocks_by(
         &self,
         agent: AgentId,
         now: Timestamp,
@@ -390,14 +460,17 @@ impl AccountStore for SqlStore {
             .await
     }
 
-    async fn blocked_pairs(&self, agent: AgentId, now: Timestamp) -> StoreResult<BlockedPairs> {
+    /// Returns all agents that this agent blocks or is blocked by.
+    pub async fn blocked_pairs(&self, agent: AgentId, now: Timestamp) -> StoreResult<BlockedPairs> {
         self.read(transaction!(
             |sql| agents::blocked_pairs(sql, agent, now).await
         ))
         .await
     }
 
-    async fn agent_with_blocks(
+    /// Combines [`Self::agent`] and [`Self::blocked_pairs`] in one call, because the overhead of a
+    /// store call is higher than the cost of either query.
+    pub async fn agent_with_blocks(
         &self,
         id: AgentId,
         now: Timestamp,

@@ -3,19 +3,17 @@
 //! The module `credentials` purges ended staff tokens and finds revoked ones, together with all
 //! other credentials.
 
-use async_trait::async_trait;
-use muster_actors::ports::store::staff_tokens::{IssuedKeys, StaffTokenStore};
-use muster_actors::ports::store::{PageRequest, ResultPage, StoreResult};
 use muster_protocol::agents::account::SecretHash;
 use muster_protocol::agents::staff::{StaffRole, StaffToken};
 use muster_protocol::base::ids::CredentialId;
 use muster_protocol::base::time::Timestamp;
 
 use super::credentials::keys_made_by;
-use crate::SqlStore;
 use crate::sql::pages::{build_page, id_upper_bound, page_rows};
 use crate::sql::{Row, Sql, SqlFailure, Value, transaction, values};
 use crate::tables::agents::credential_rows::{CREDENTIAL_COLUMNS, read_credential};
+use crate::types::{IssuedKeys, PageRequest, ResultPage};
+use crate::{Store, StoreResult};
 
 const SELECT_TOKENS: &str =
     "SELECT id, name, role, created_at, expires_at, revoked_at FROM staff_tokens";
@@ -97,27 +95,38 @@ async fn issued_keys(
     })
 }
 
-#[async_trait]
-impl StaffTokenStore for SqlStore {
-    async fn create_staff_token(&self, token: StaffToken, hash: SecretHash) -> StoreResult<()> {
+impl Store {
+    pub async fn create_staff_token(&self, token: StaffToken, hash: SecretHash) -> StoreResult<()> {
         self.write(transaction!(|sql| create(sql, &token, hash).await))
             .await
     }
 
-    async fn staff_token_by_hash(&self, hash: SecretHash) -> StoreResult<Option<StaffToken>> {
+    /// Returns the token with this secret, even if it has expired or was revoked.
+    pub async fn staff_token_by_hash(&self, hash: SecretHash) -> StoreResult<Option<StaffToken>> {
         self.read(transaction!(|sql| find(sql, hash).await)).await
     }
 
-    async fn staff_tokens(&self, page: PageRequest) -> StoreResult<ResultPage<StaffToken>> {
+    /// Returns a page of all tokens, newest first.
+    pub async fn staff_tokens(&self, page: PageRequest) -> StoreResult<ResultPage<StaffToken>> {
         self.read(transaction!(|sql| list(sql, &page).await)).await
     }
 
-    async fn revoke_staff_token(&self, id: CredentialId, now: Timestamp) -> StoreResult<String> {
+    /// Revokes a token, and returns its holder's name. A token that is already revoked keeps its
+    /// time of revocation.
+    pub async fn revoke_staff_token(
+        &self,
+        id: CredentialId,
+        now: Timestamp,
+    ) -> StoreResult<String> {
         self.write(transaction!(|sql| revoke(sql, id, now).await))
             .await
     }
 
-    async fn issued_keys(&self, issuer: CredentialId, now: Timestamp) -> StoreResult<IssuedKeys> {
+    pub async fn issued_keys(
+        &self,
+        issuer: CredentialId,
+        now: Timestamp,
+    ) -> StoreResult<IssuedKeys> {
         self.read(transaction!(|sql| issued_keys(sql, issuer, now).await))
             .await
     }

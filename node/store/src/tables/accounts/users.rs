@@ -1,6 +1,5 @@
 //! Creates, reads, suspends and resumes users.
 
-use muster_actors::ports::store::{PageRequest, ResultPage, Suspension};
 use muster_protocol::agents::account::User;
 use muster_protocol::agents::agent::AgentStatus;
 use muster_protocol::base::ids::{AgentId, UserId};
@@ -8,8 +7,8 @@ use muster_protocol::base::time::Timestamp;
 
 use crate::sql::pages::{build_page, id_upper_bound, page_rows};
 use crate::sql::{Row, Sql, SqlFailure, values};
-use crate::tables::agents;
-use crate::tables::owners;
+use crate::tables::{agents, owners};
+use crate::types::{PageRequest, ResultPage, Suspension};
 
 const SELECT_USERS: &str = "SELECT id, name, created_at, suspended_at FROM users";
 

@@ -1,6 +1,5 @@
 //! The console's lists of agents, apps and their keys.
 
-use muster_actors::ports::store::AdminQuery;
 use muster_protocol::admin::AgentRef;
 use muster_protocol::admin::stored::{AgentRow, AppKeyRow, AppRow, KeyRow, StoredRow};
 use muster_protocol::agents::account::{CredentialKind, Scopes};
@@ -14,6 +13,7 @@ use super::AdminPageResult;
 use super::select::{AdminSelect, SortColumn};
 use crate::sql::{Dialect, Row, Sql, SqlFailure, Value};
 use crate::tables::agents::{read_capabilities, read_handlers};
+use crate::types::AdminQuery;
 
 pub async fn agents(sql: &Sql<'_>, query: &AdminQuery) -> AdminPageResult {
     let filter = &query.filter;

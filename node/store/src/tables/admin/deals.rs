@@ -2,7 +2,6 @@
 //! moved. An *agreement* is the result of a price negotiation. The *holder* of an escrow or channel
 //! account is the agent whose money it is.
 
-use muster_actors::ports::store::{AdminQuery, COUNTED_MAX};
 use muster_protocol::admin::map::MapLine;
 use muster_protocol::admin::stored::{StoredRow, TeamRow};
 use muster_protocol::base::amount::Amount;
@@ -17,6 +16,7 @@ use crate::sql::{Row, Sql, SqlFailure};
 use crate::tables::json_markers;
 use crate::tables::money::stranded::ACCOUNTS_WITH_MONEY;
 use crate::tables::tasks::selection::first_id_at;
+use crate::types::{AdminQuery, COUNTED_MAX};
 
 /// The node that creates a task may have a slower clock than the node that made its agreement.
 const CLOCK_MARGIN_MS: i64 = 5_000;

@@ -4,7 +4,6 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-use muster_actors::ports::store::{AdminQuery, ResultPage};
 use muster_protocol::admin::stored::{FailureRow, StoredRow};
 use muster_protocol::base::json::Json;
 use muster_protocol::base::text::truncate_middle;
@@ -17,6 +16,7 @@ use crate::sql::{Row, Sql, SqlFailure, Value};
 use crate::tables::tasks::damaged;
 use crate::tables::tasks::lists::{RecordFilteredList, TaskListBuilder};
 use crate::tables::tasks::selection::{NOT_ERASED, can_be_retried};
+use crate::types::{AdminQuery, ResultPage};
 
 /// Only this many of the newest failed tasks are grouped.
 const TASKS_MAX: usize = 1_000;

@@ -2,7 +2,6 @@
 //! such as a chat room, that is defined by a class. Each named instance of the class has a JSON
 //! state, a SQLite database (stored as `pages`) and timers.
 
-use muster_actors::ports::store::AdminQuery;
 use muster_protocol::admin::stored::{InstanceRow, StoredRow};
 use muster_protocol::base::ids::UserId;
 use muster_protocol::hosted::PAGE_BYTES;
@@ -11,6 +10,7 @@ use muster_protocol::hosted::names::InstanceKey;
 use super::AdminPageResult;
 use super::select::AdminSelect;
 use crate::sql::{Row, Sql, SqlFailure};
+use crate::types::AdminQuery;
 
 /// The columns of an [`InstanceRow`]. The start time is read from the column `epoch`, which a node
 /// sets to the current time when it takes ownership of the instance.

@@ -6,7 +6,6 @@
 use std::collections::HashSet;
 use std::ops::Range;
 
-use muster_actors::ports::store::{AgentMatch, MapAgentRecord, TrafficSlice, UserAgents};
 use muster_protocol::admin::ListFilter;
 use muster_protocol::admin::map::{MapLine, MapOwner, Traffic};
 use muster_protocol::base::ids::{AgentId, UserId};
@@ -18,6 +17,7 @@ use super::select::{AdminSelect, case_variants};
 use crate::sql::{Dialect, Row, Sql, SqlFailure, Value, values};
 use crate::tables::erasure::former_owners;
 use crate::tables::tasks::selection::{creation_time, first_id_at};
+use crate::types::{AgentMatch, MapAgentRecord, TrafficSlice, UserAgents};
 
 const IS_IN_RANGE: &str = "id >= ?1 AND id < ?2";
 /// The condition that the user `?` may see the name of the agent `a`.

@@ -20,11 +20,6 @@ mod work;
 
 use std::ops::Range;
 
-use async_trait::async_trait;
-use muster_actors::ports::store::{
-    AdminQuery, AdminStore, AgentMatch, MapAgentRecord, ResultPage, StoreResult, TrafficSlice,
-    UserAgents,
-};
 use muster_protocol::admin::map::MapLine;
 use muster_protocol::admin::stored::{InstanceRow, StoredRow};
 use muster_protocol::admin::{AgentRef, Backlog, ListFilter, StoredList};
@@ -36,9 +31,9 @@ use muster_protocol::money::negotiation::agreement::Agreement;
 use muster_protocol::reports::backlog::{BacklogCounts, HeldGroup, QueueLoad};
 
 use super::tasks::lists::TaskListBuilder;
-use crate::SqlStore;
-use crate::sql::Row;
-use crate::sql::{Sql, SqlFailure, transaction, values};
+use crate::sql::{Row, Sql, SqlFailure, transaction, values};
+use crate::types::{AdminQuery, AgentMatch, MapAgentRecord, ResultPage, TrafficSlice, UserAgents};
+use crate::{Store, StoreResult};
 
 type AdminPageResult = Result<ResultPage<StoredRow>, SqlFailure>;
 
@@ -122,9 +117,10 @@ async fn unused_lists(sql: &Sql<'_>) -> Result<Vec<&'static str>, SqlFailure> {
     sql.one(&format!("SELECT {columns}"), &[], read).await
 }
 
-#[async_trait]
-impl AdminStore for SqlStore {
-    async fn admin_list(
+/// In these methods, a `user` of `None` means the operator, who sees everything.
+impl Store {
+    /// Reads one page of a list. Agent names and online status are not filled in.
+    pub async fn admin_list(
         &self,
         list: StoredList,
         query: AdminQuery,
@@ -140,7 +136,7 @@ impl AdminStore for SqlStore {
             .await
     }
 
-    async fn backlog(
+    pub async fn backlog(
         &self,
         user: Option<UserId>,
         stuck_before: Timestamp,
@@ -156,7 +152,9 @@ impl AdminStore for SqlStore {
             .await
     }
 
-    async fn payments_since(
+    /// Lists the payments and refunds since a time. Returns `None` if the ledger has more than
+    /// `entries_max` entries since then.
+    pub async fn payments_since(
         &self,
         since: Timestamp,
         entries_max: usize,
@@ -170,24 +168,30 @@ impl AdminStore for SqlStore {
             .await
     }
 
-    async fn held_money(&self, user: Option<UserId>) -> StoreResult<Amount> {
+    /// Adds up the money that the user's agents have in escrow and in payment channels.
+    pub async fn held_money(&self, user: Option<UserId>) -> StoreResult<Amount> {
         self.read_list(transaction!(|sql| deals::held_money(sql, user).await))
             .await
     }
 
-    async fn agreement_tasks(&self, agreement: Agreement) -> StoreResult<Vec<TaskId>> {
+    /// Finds the tasks that were created with an agreement, newest first. Only the buyer's next
+    /// 10,000 tasks after the agreement are examined.
+    pub async fn agreement_tasks(&self, agreement: Agreement) -> StoreResult<Vec<TaskId>> {
         self.read_list(transaction!(
             |sql| deals::agreement_tasks(sql, &agreement).await
         ))
         .await
     }
 
-    async fn held_groups(&self, limit: usize) -> StoreResult<Vec<HeldGroup>> {
+    pub async fn held_groups(&self, limit: usize) -> StoreResult<Vec<HeldGroup>> {
         self.read(transaction!(|sql| work::held_groups(sql, limit).await))
             .await
     }
 
-    async fn troubled_queues(
+    /// Lists the queues that may have a problem. A queue is listed if it has stuck tasks. A queue
+    /// is also listed if tasks are waiting in it and none of its tasks is running. Each owner gets
+    /// an equal share of the `limit`.
+    pub async fn troubled_queues(
         &self,
         stuck_before: Timestamp,
         limit: usize,
@@ -201,12 +205,22 @@ impl AdminStore for SqlStore {
             .await
     }
 
-    async fn capability_loads(&self, limit: usize) -> StoreResult<Vec<(String, BacklogCounts)>> {
+    /// Lists how many tasks each capability has. The list has two parts, each with up to `limit`
+    /// entries. The first part contains the capabilities that have queued tasks. The second
+    /// contains the capabilities that active agents offer, with counts of zero.
+    ///
+    /// Within each part, the entries of agents that have no owner come last. A capability may
+    /// appear in both parts, and in several spellings.
+    pub async fn capability_loads(
+        &self,
+        limit: usize,
+    ) -> StoreResult<Vec<(String, BacklogCounts)>> {
         self.read(transaction!(|sql| work::capability_loads(sql, limit).await))
             .await
     }
 
-    async fn agent_names(
+    /// Returns names only for agents that are public or belong to `user`.
+    pub async fn agent_names(
         &self,
         agents: Vec<AgentId>,
         user: Option<UserId>,
@@ -218,7 +232,8 @@ impl AdminStore for SqlStore {
             .await
     }
 
-    async fn newest_traffic(
+    /// Reads the newest part of a period that has about `rows` tasks, messages and ledger entries each.
+    pub async fn newest_traffic(
         &self,
         period: Range<Timestamp>,
         rows: usize,
@@ -229,24 +244,31 @@ impl AdminStore for SqlStore {
         .await
     }
 
-    async fn user_agents(&self, user: UserId) -> StoreResult<UserAgents> {
+    pub async fn user_agents(&self, user: UserId) -> StoreResult<UserAgents> {
         self.read(transaction!(|sql| map::user_agents(sql, user).await))
             .await
     }
 
-    async fn agents_named(&self, filter: ListFilter) -> StoreResult<Vec<AgentMatch>> {
+    /// Returns all agents that match the filter's search, and are public or belong to its user.
+    pub async fn agents_named(&self, filter: ListFilter) -> StoreResult<Vec<AgentMatch>> {
         self.read_list(transaction!(|sql| map::agents_named(sql, &filter).await))
             .await
     }
 
-    async fn newest_agents(&self, filter: ListFilter, count: usize) -> StoreResult<Vec<AgentId>> {
+    /// Returns the newest agents that match the filter's search, and belong to its user.
+    pub async fn newest_agents(
+        &self,
+        filter: ListFilter,
+        count: usize,
+    ) -> StoreResult<Vec<AgentId>> {
         self.read_list(transaction!(
             |sql| map::newest_agents(sql, &filter, count).await
         ))
         .await
     }
 
-    async fn map_agents(
+    /// Returns records only for agents that are public or belong to `user`.
+    pub async fn map_agents(
         &self,
         agents: Vec<AgentId>,
         user: Option<UserId>,
@@ -255,7 +277,9 @@ impl AdminStore for SqlStore {
             .await
     }
 
-    async fn instance_row(
+    /// Reads an instance of a hosted agent. Returns `None` if the instance does not exist, or if
+    /// its class does not belong to this user.
+    pub async fn instance_row(
         &self,
         key: InstanceKey,
         user: Option<UserId>,
@@ -264,11 +288,14 @@ impl AdminStore for SqlStore {
             .await
     }
 
-    async fn unused_lists(&self) -> StoreResult<Vec<&'static str>> {
+    /// Finds the features that nobody uses, and returns the names of their empty lists in the
+    /// console.
+    pub async fn unused_lists(&self) -> StoreResult<Vec<&'static str>> {
         self.read(transaction!(|sql| unused_lists(sql).await)).await
     }
 
-    async fn owned_ids(&self, user: UserId) -> StoreResult<Vec<[u8; 16]>> {
+    /// The ids of a user's agents and apps.
+    pub async fn owned_ids(&self, user: UserId) -> StoreResult<Vec<[u8; 16]>> {
         const OWNED: &str =
             "SELECT id FROM agents WHERE owner = ?1 UNION ALL SELECT id FROM apps WHERE owner = ?1";
         self.read(transaction!(|sql| sql

@@ -2,7 +2,6 @@
 //! entry is one transaction, and has a *posting* for each account that it changes. A *payment
 //! channel* holds money that two agents have deposited for many small payments.
 
-use muster_actors::ports::store::AdminQuery;
 use muster_protocol::admin::stored::{
     AccountRef, BalanceRow, DisputeRow, NegotiationRow, PaymentChannelRow, PostingRow, StoredRow,
     StrandedMoneyRow, TransactionRow,
@@ -17,6 +16,7 @@ use super::AdminPageResult;
 use super::select::{AdminSelect, SortColumn};
 use crate::sql::{Row, Sql, SqlFailure, Value};
 use crate::tables::money::stranded::{ACCOUNTS_WITH_MONEY, IS_STRANDED};
+use crate::types::AdminQuery;
 
 /// The columns that [`read_account_ref`] reads. The query must give its ledger table the alias `l`.
 const ACCOUNT_COLUMNS: &str =

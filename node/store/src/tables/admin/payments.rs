@@ -4,7 +4,6 @@
 //! money the account holds, be it in the agent's own account, in escrow or in a payment channel. A
 //! *reversal* takes a payment back for a refund, so its payer gains money and its payee loses some.
 
-use muster_actors::ports::store::{AdminQuery, ResultPage};
 use muster_protocol::admin::ListFilter;
 use muster_protocol::admin::stored::{PaymentRow, StoredRow, TransactionRow};
 use muster_protocol::base::ids::{AgentId, UserId};
@@ -17,6 +16,7 @@ use crate::sql::{Dialect, Row, Sql, SqlFailure, Value, values};
 use crate::tables::erasure::former_owners;
 use crate::tables::money::ledger::{read_entry, read_posting};
 use crate::tables::tasks::selection::first_id_bytes_at;
+use crate::types::{AdminQuery, ResultPage};
 
 /// The entries of a party with at most this many postings are found through its accounts.
 const SHORT_HISTORY_POSTINGS: u32 = 2_000;

@@ -1,13 +1,13 @@
 //! The console's list of the rules of all owners. A rule is a limit that a user sets on tasks, such
 //! as how many may run at once. `rule_sets` has one JSON document with all rules of each user.
 
-use muster_actors::ports::store::AdminQuery;
 use muster_protocol::admin::stored::StoredRow;
 
 use super::AdminPageResult;
 use super::select::{AdminSelect, paginate_in_memory};
 use crate::sql::Sql;
 use crate::tables::rules::{read_owner_and_rules, view};
+use crate::types::AdminQuery;
 
 pub async fn rules(sql: &Sql<'_>, query: &AdminQuery) -> AdminPageResult {
     let mut select = AdminSelect::from("rule_sets");

@@ -1,7 +1,6 @@
 //! The console's list of the schedules of all clients. The list is ordered by id. A schedule's id
 //! is a hash, so the order is not chronological.
 
-use muster_actors::ports::store::AdminQuery;
 use muster_protocol::admin::schedule::ScheduleRow;
 use muster_protocol::admin::stored::StoredRow;
 use muster_protocol::schedules::schedule::QUIET_DELAY_MS;
@@ -10,6 +9,7 @@ use super::AdminPageResult;
 use super::select::{AdminSelect, SortColumn};
 use crate::sql::{Row, Sql, SqlFailure};
 use crate::tables::schedules::{COLUMNS, read_schedule};
+use crate::types::AdminQuery;
 
 const STATUS: &str =
     "CASE WHEN s.is_paused THEN 'paused' WHEN s.next_at IS NULL THEN 'ended' ELSE 'active' END";

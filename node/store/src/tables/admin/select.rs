@@ -3,7 +3,6 @@
 
 use std::collections::BTreeSet;
 
-use muster_actors::ports::store::{PageRequest, ResultPage};
 use muster_protocol::admin::ListFilter;
 use muster_protocol::admin::stored::StoredRow;
 use muster_protocol::base::ids::{AgentId, UserId};
@@ -13,6 +12,7 @@ use crate::sql::pages::{
     build_page, capped_count_query, id_upper_bound, page_rows, seq_to_cursor, seq_upper_bound,
 };
 use crate::sql::{Row, Sql, SqlFailure, Value};
+use crate::types::{PageRequest, ResultPage};
 
 /// Up to this many rows of one agent are checked one by one for whether a user may see them.
 const SHORT_HISTORY_ROWS: u32 = 10_000;

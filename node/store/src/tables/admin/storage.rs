@@ -1,12 +1,12 @@
 //! The console's list of users, ordered by the number of bytes that they store.
 
-use muster_actors::ports::store::AdminQuery;
 use muster_protocol::admin::stored::{StorageRow, StoredRow};
 
 use super::AdminPageResult;
 use super::select::AdminSelect;
 use crate::sql::{Row, Sql};
 use crate::tables::storage::OWNERLESS;
+use crate::types::AdminQuery;
 
 pub async fn owners(sql: &Sql<'_>, query: &AdminQuery) -> AdminPageResult {
     let mut select = AdminSelect::from("storage_usage s LEFT JOIN users u ON u.id = s.owner");

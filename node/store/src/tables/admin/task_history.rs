@@ -5,7 +5,6 @@
 //! work, and `external_client` is the end user's name. A request to hire an agent is called a
 //! *hiring*. A search for a hiring's id finds its task.
 
-use muster_actors::ports::store::{PageRequest, ResultPage};
 use muster_protocol::admin::ListFilter;
 use muster_protocol::base::ids::UserId;
 
@@ -14,6 +13,7 @@ use crate::sql::pages::{build_page, id_upper_bound, page_rows};
 use crate::sql::{Dialect, RowDecoder, Sql, SqlFailure, Value};
 use crate::tables::lists::{ListBuilder, ListQueries};
 use crate::tables::tasks::lists::TaskListBuilder;
+use crate::types::{PageRequest, ResultPage};
 
 /// How many of the newest tasks are searched to fill one page of top-level tasks. The larger number
 /// is tried only if the smaller one does not fill the page.

@@ -11,7 +11,6 @@
 //!
 //! A task's `provider` is the agent that does the work, or [`NOBODY`] if there is none yet.
 
-use muster_actors::ports::store::{AdminQuery, PageRequest, ResultPage, StoreError};
 use muster_protocol::admin::payment::TaskPayment;
 use muster_protocol::admin::stored::{
     AttemptRow, MessageRow, QueueRow, StoredRow, TaskRow, WebhookRow,
@@ -30,6 +29,7 @@ use muster_protocol::tasks::record::{NOBODY, TaskReader, TaskStatus};
 
 use super::select::{AdminSelect, SortColumn, is_owned_by, names_agent_with_short_history};
 use super::{AdminPageResult, task_history};
+use crate::StoreError;
 use crate::sql::pages::{page_rows, saturating_i64, seq_to_cursor, seq_upper_bound};
 use crate::sql::{Row, Sql, SqlFailure, Value, values};
 use crate::tables::lists::{ListBuilder, ListQueries};
@@ -37,6 +37,7 @@ use crate::tables::tasks::lists::TaskListBuilder;
 use crate::tables::tasks::{damaged, selection};
 use crate::tables::webhooks::MAY_SEND;
 use crate::tables::webhooks::removal::IS_PRESENT;
+use crate::types::{AdminQuery, PageRequest, ResultPage};
 
 const IS_OPEN: &str = "t.status IN ('pending', 'in_progress')";
 const IS_QUEUED: &str = "w.phase = 'queued' AND w.hold_reason IS NULL";

@@ -4,14 +4,12 @@
 //! and a periodic job ends the waits on the agent. A newer departure replaces `departed_at`, so the
 //! job cannot finish a departure that it has not seen.
 
-use async_trait::async_trait;
-use muster_actors::ports::store::StoreResult;
-use muster_actors::ports::store::departures::{Departure, DepartureStore};
 use muster_protocol::agents::agent::Agent;
 use muster_protocol::base::time::Timestamp;
 
-use crate::SqlStore;
 use crate::sql::{Row, Sql, SqlFailure, transaction, values};
+use crate::types::Departure;
+use crate::{Store, StoreResult};
 
 /// Records the agent's latest update as a departure that is due at once.
 pub async fn record(sql: &Sql<'_>, agent: &Agent) -> Result<(), SqlFailure> {
@@ -43,9 +41,12 @@ async fn reschedule(
     }
 }
 
-#[async_trait]
-impl DepartureStore for SqlStore {
-    async fn due_departures(&self, now: Timestamp, limit: usize) -> StoreResult<Vec<Departure>> {
+impl Store {
+    pub async fn due_departures(
+        &self,
+        now: Timestamp,
+        limit: usize,
+    ) -> StoreResult<Vec<Departure>> {
         let query =
             "SELECT agent, departed_at FROM departures WHERE due_at <= ?1 ORDER BY due_at LIMIT ?2";
         self.read(transaction!(|sql| sql
@@ -54,7 +55,9 @@ impl DepartureStore for SqlStore {
             .await
     }
 
-    async fn reschedule_departure(
+    /// Sets when a departure is checked next, or deletes it if `due_at` is `None`. Does nothing if
+    /// the agent has a newer departure.
+    pub async fn reschedule_departure(
         &self,
         departure: Departure,
         due_at: Option<Timestamp>,

@@ -1,18 +1,17 @@
 //! Stores the schemas that agents declare for the inputs of their capabilities. The column `folded`
 //! holds the normalized name of the capability.
 
-use async_trait::async_trait;
-use muster_actors::ports::store::{CapabilitySearch, InputSchemaStore, StoreResult};
 use muster_protocol::agents::input_schemas::{InputSchema, SchemaChange};
 use muster_protocol::base::ids::AgentId;
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::tasks::record::queue_record::QueueAudience;
 
-use crate::SqlStore;
 use crate::damage::Damage;
 use crate::sql::{Row, Sql, SqlFailure, Value, transaction, values};
 use crate::tables::agents;
+use crate::types::CapabilitySearch;
+use crate::{Store, StoreResult};
 
 async fn save_schemas(
     sql: &Sql<'_>,
@@ -94,9 +93,9 @@ async fn newest_schemas(
     Ok(schemas.into_iter().flatten().collect())
 }
 
-#[async_trait]
-impl InputSchemaStore for SqlStore {
-    async fn set_input_schemas(
+impl Store {
+    /// Updates an agent's schemas, except those that a higher handler version has set.
+    pub async fn set_input_schemas(
         &self,
         agent: AgentId,
         changes: Vec<SchemaChange>,
@@ -108,7 +107,9 @@ impl InputSchemaStore for SqlStore {
         .await
     }
 
-    async fn input_schemas(
+    /// Returns the newest schema for each capability of active agents. If
+    /// `ignore_audience` is set, the agents are not limited to the search's audience.
+    pub async fn input_schemas(
         &self,
         search: CapabilitySearch,
         ignore_audience: bool,

@@ -13,9 +13,6 @@ pub(crate) mod search;
 use std::collections::HashMap;
 use std::sync::LazyLock;
 
-use muster_actors::ports::store::{
-    BlockedPairs, CapabilitySearch, PageRequest, ResultPage, StoreError,
-};
 use muster_protocol::agents::account::{SecretHash, StoredCredential};
 use muster_protocol::agents::agent::{Agent, AgentStatus, PricingModel};
 use muster_protocol::agents::audience::AgentAudience;
@@ -34,10 +31,12 @@ use muster_protocol::webhooks::WebhookEvent;
 use self::credential_rows::insert_credential;
 use super::owners::{self, lock_issuer, lock_user};
 use super::{row_counts, webhooks};
+use crate::StoreError;
 use crate::damage::Damage;
 use crate::sql::pages::{build_page, id_upper_bound, page_rows, placeholders};
 use crate::sql::row::Cell;
 use crate::sql::{Row, Sql, SqlFailure, Value, values};
+use crate::types::{BlockedPairs, CapabilitySearch, PageRequest, ResultPage};
 
 /// Returns the columns of an agent, in the order that [`read_agent`] and [`create_agent`] use.
 /// `counts` is the SQL for the numbers of completed and failed tasks.

@@ -6,7 +6,6 @@
 
 use std::collections::{HashMap, HashSet};
 
-use muster_actors::ports::store::Seller;
 use muster_protocol::agents::agent::Agent;
 use muster_protocol::agents::audience::Viewer;
 use muster_protocol::agents::capability::normalized;
@@ -19,6 +18,7 @@ use muster_protocol::base::ids::AgentId;
 use super::{COLUMNS, read_agent};
 use crate::sql::{Row, Sql, SqlFailure, Value, values};
 use crate::tables::json_markers;
+use crate::types::Seller;
 
 /// The stored price of a metered capability.
 const METERED: i64 = -1;

@@ -12,21 +12,22 @@ use std::path::Path;
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use muster_actors::ports::store::analytics::{
-    AnalyticsEntry, AnalyticsQuery, CAPABILITIES_MAX, LOAD_REPORT_TTL_MS, OTHER_CAPABILITY,
-};
-use muster_actors::ports::store::{AnalyticsStore, StoreResult};
 use muster_protocol::base::ids::AgentId;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::reports::analytics::{AnalyticsInterval, Figures, global_totals_id};
 use smol_str::SmolStr;
 
+use crate::StoreResult;
 use crate::sql::postgres::pool::{PooledConnection, PostgresPool};
 use crate::sql::{
     ErasedTransaction, Execution, Row, Sql, SqlFailure, Transaction, TypedExecution, Value,
     transaction, values,
 };
 use crate::sqlite::AnalyticsDatabase;
+use crate::types::{
+    AnalyticsEntry, AnalyticsQuery, AnalyticsStore, CAPABILITIES_MAX, LOAD_REPORT_TTL_MS,
+    OTHER_CAPABILITY,
+};
 
 const DAY_MS: i64 = 86_400_000;
 

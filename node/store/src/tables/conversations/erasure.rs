@@ -6,8 +6,6 @@
 //! their descendants. The children of another owner's worker are not erased, but leave the
 //! conversation.
 
-use muster_actors::ports::store::erasure::LISTED_RECORDS_MAX;
-use muster_actors::ports::store::{ErasedTasks, LockPolicy, StoreError};
 use muster_protocol::base::ids::{ConversationId, TaskId};
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::conversations::conversation::Conversation;
@@ -15,12 +13,14 @@ use muster_protocol::tasks::record::Task;
 use muster_protocol::tasks::refunds::{check_none_disputed, open_dispute_tag_id};
 
 use super::{UPDATE, adjust_counts, deleted_versions, lock, select, update_values};
+use crate::StoreError;
 use crate::sql::{Dialect, Row, Sql, SqlFailure, Value, values};
 use crate::tables::erasure::tasks::{self, DOCUMENT_KIB};
 use crate::tables::erasure::{content, undos};
 use crate::tables::tasks::chunk_deletion::{self, CHUNK_COUNT};
 use crate::tables::tasks::columns::{WITHOUT_INPUT, read_task};
 use crate::tables::tasks::{boundary, cleanups, selection};
+use crate::types::{ErasedTasks, LISTED_RECORDS_MAX, LockPolicy};
 
 /// The maximum number of output chunks that one transaction deletes.
 const CHUNKS_MAX: usize = 2_000;

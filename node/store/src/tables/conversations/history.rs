@@ -8,7 +8,6 @@
 
 use std::sync::LazyLock;
 
-use muster_actors::ports::store::{HistoryRequest, ResultPage, StoreError, StoredTurn};
 use muster_protocol::base::ids::{ConversationId, TaskId};
 use muster_protocol::base::json::Json;
 use muster_protocol::conversations::conversation::{
@@ -19,17 +18,16 @@ use muster_protocol::conversations::view::AssembledOutput;
 use muster_protocol::streams::chunk::Chunk;
 use muster_protocol::streams::fold::PartFolder;
 use muster_protocol::tasks::record::Task;
-use muster_protocol::tasks::record::links::TaskLinks;
 
+use crate::StoreError;
 use crate::damage::Damage;
 use crate::sql::pages::placeholders;
 use crate::sql::{Row, Sql, SqlFailure, Value, values};
 use crate::tables::json_markers::TaskMarker;
 use crate::tables::tasks::columns::{ALL_COLUMNS, WITHOUT_INPUT, read_task};
 use crate::tables::tasks::damaged::{self, LOST_PARTS};
-use crate::tables::tasks::reads;
-use crate::tables::tasks::stream_output;
-use crate::tables::tasks::{retries, task_messages};
+use crate::tables::tasks::{reads, retries, stream_output, task_messages};
+use crate::types::{HistoryRequest, ResultPage, StoredTurn};
 
 const COLUMNS: &str =
     "task, depth, conversation, previous, key, message_fingerprint, message_id, version";

@@ -21,11 +21,6 @@ pub mod states;
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
-use async_trait::async_trait;
-use muster_actors::ports::store::{
-    ConversationStore, ErasedTasks, HistoryRequest, LockPolicy, PageRequest, ResultPage,
-    StoreError, StoreResult, StoredTurn, TurnRemoval, TurnStateKey,
-};
 use muster_protocol::base::error_code::Refusal;
 use muster_protocol::base::ids::{ConversationId, TaskId};
 use muster_protocol::base::json::Json;
@@ -41,11 +36,15 @@ use muster_protocol::tasks::damage::PLACEHOLDER;
 use muster_protocol::tasks::record::Task;
 
 use super::row_counts;
-use crate::SqlStore;
 use crate::damage::Damage;
 use crate::sql::pages::{build_page, id_upper_bound, page_rows, placeholders};
 use crate::sql::row::damaged_row_error;
 use crate::sql::{Row, Sql, SqlFailure, Value, transaction, values};
+use crate::types::{
+    ErasedTasks, HistoryRequest, LockPolicy, PageRequest, ResultPage, StoredTurn, TurnRemoval,
+    TurnStateKey,
+};
+use crate::{Store, StoreError, StoreResult};
 
 /// The maximum number of titles that one request searches. With the default limits, this covers all
 /// conversations of an end user.
@@ -303,9 +302,10 @@ async fn patch(
     Ok(Ok(conversation))
 }
 
-#[async_trait]
-impl ConversationStore for SqlStore {
-    async fn conversation(&self, id: ConversationId) -> StoreResult<Option<Conversation>> {
+/// New turns are added by the queues' transactions, and not by these methods.
+impl Store {
+    /// Returns `None` if the conversation does not exist or has been deleted.
+    pub async fn conversation(&self, id: ConversationId) -> StoreResult<Option<Conversation>> {
         let mut found = self
             .read_shared(transaction!(
                 |sql| select(sql, "id = ?1", &values![id]).await
@@ -314,7 +314,8 @@ impl ConversationStore for SqlStore {
         Ok(found.pop().filter(|found| !found.is_deleted))
     }
 
-    async fn conversations(
+    /// Lists an owner's conversations, starting with the one that has the most recent turn.
+    pub async fn conversations(
         &self,
         owner: ConversationOwner,
         page: PageRequest,
@@ -323,7 +324,10 @@ impl ConversationStore for SqlStore {
             .await
     }
 
-    async fn search_conversations(
+    /// Like [`Self::conversations`], but lists only the conversations whose title matches. One call
+    /// searches only a limited number of titles. A page that is not full may therefore still have a
+    /// next page. `total` counts only the matches on this page.
+    pub async fn search_conversations(
         &self,
         owner: ConversationOwner,
         words: TitleSearch,
@@ -335,7 +339,7 @@ impl ConversationStore for SqlStore {
         .await
     }
 
-    async fn patch_conversation(
+    pub async fn patch_conversation(
         &self,
         id: ConversationId,
         change: ConversationPatch,
@@ -345,19 +349,31 @@ impl ConversationStore for SqlStore {
             .await
     }
 
-    async fn history(&self, request: HistoryRequest) -> StoreResult<ResultPage<StoredTurn>> {
+    /// Reads the turns on a path, newest first. Fails with `NotFound` if the task is not a turn of
+    /// the conversation, or if the cursor or the window refers to a turn that is not on the path.
+    pub async fn history(&self, request: HistoryRequest) -> StoreResult<ResultPage<StoredTurn>> {
         self.read(transaction!(
             |sql| history::read_path_page(sql, &request).await
         ))
         .await
     }
 
-    async fn last_user_turn(&self, task: TaskId) -> StoreResult<Option<Task>> {
+    /// Returns the newest turn on this turn's path that is not an instruction, without its input.
+    /// The search stops after 400 turns.
+    pub async fn last_user_turn(&self, task: TaskId) -> StoreResult<Option<Task>> {
         self.read(transaction!(|sql| history::last_user_turn(sql, task).await))
             .await
     }
 
-    async fn first_follower(
+    /// Returns the turn that comes right after `turn` on the conversation's current branch, which
+    /// ends at `head`. If `turn` has been retried, this returns the turn that comes after the
+    /// retry.
+    ///
+    /// When a turn is retried, the turns after it need to be kept only if a client cannot send one
+    /// of them again. That is true of an instruction, such as a reminder. It is also true of a turn
+    /// that the server created from a user's corrections to a running task (steering messages). If
+    /// no turn after `turn` is of either kind, the result is `None`.
+    pub async fn first_follower(
         &self,
         turn: TaskId,
         head: TurnPosition,
@@ -368,17 +384,24 @@ impl ConversationStore for SqlStore {
         .await
     }
 
-    async fn first_turn(&self, task: TaskId) -> StoreResult<TaskId> {
+    /// Returns the first turn of this turn's path.
+    pub async fn first_turn(&self, task: TaskId) -> StoreResult<TaskId> {
         self.read(transaction!(|sql| history::first_turn(sql, task).await))
             .await
     }
 
-    async fn state_chain_before(&self, key: TurnStateKey) -> StoreResult<Vec<StoredState>> {
+    /// Returns the state that the last completed turn before `key.task` saved. A state may be
+    /// stored as a delta against an older state. The result therefore lists all stored states that
+    /// are needed to rebuild it, oldest first.
+    pub async fn state_chain_before(&self, key: TurnStateKey) -> StoreResult<Vec<StoredState>> {
         self.read(transaction!(|sql| states::chain_before(sql, &key).await))
             .await
     }
 
-    async fn save_turn_state(
+    /// Saves a turn's state. A turn may be run several times, and `attempt` identifies one run.
+    /// Only the agent that is currently doing that run may save the state. For any other agent, the
+    /// inner result is an error.
+    pub async fn save_turn_state(
         &self,
         key: TurnStateKey,
         attempt: Option<u32>,
@@ -390,7 +413,8 @@ impl ConversationStore for SqlStore {
         .await
     }
 
-    async fn find_turn(
+    /// Tries the selectors in `names` in order, and returns the first turn that is found.
+    pub async fn find_turn(
         &self,
         id: ConversationId,
         names: Vec<TurnSelector>,
@@ -399,7 +423,8 @@ impl ConversationStore for SqlStore {
             .await
     }
 
-    async fn turns_changed(
+    /// Lists the turns that have changed since `after_version`, in the order of their last changes.
+    pub async fn turns_changed(
         &self,
         id: ConversationId,
         after_version: u64,
@@ -415,14 +440,21 @@ impl ConversationStore for SqlStore {
             .await
     }
 
-    async fn save_folded_output(&self, task: TaskId, folded: AssembledOutput) -> StoreResult<()> {
+    /// Stores the merged output of a turn that has ended.
+    pub async fn save_folded_output(
+        &self,
+        task: TaskId,
+        folded: AssembledOutput,
+    ) -> StoreResult<()> {
         self.write(transaction!(
             |sql| history::save_fold(sql, task, &folded).await
         ))
         .await
     }
 
-    async fn conversations_to_delete(
+    /// Lists the conversations that need to be erased. A conversation is listed if it is marked as
+    /// deleted, or if all of its tasks ended before `idle_since` and none of them is disputed.
+    pub async fn conversations_to_delete(
         &self,
         idle_since: Timestamp,
         limit: usize,
@@ -434,17 +466,25 @@ impl ConversationStore for SqlStore {
             .await
     }
 
-    async fn disputed_tasks_of_conversation(&self, id: ConversationId) -> StoreResult<Vec<TaskId>> {
+    /// Returns some of the tasks with an open dispute that deleting the conversation would erase.
+    pub async fn disputed_tasks_of_conversation(
+        &self,
+        id: ConversationId,
+    ) -> StoreResult<Vec<TaskId>> {
         self.read(transaction!(|sql| erasure::list_disputed(sql, id).await))
             .await
     }
 
-    async fn delete_conversation(&self, id: ConversationId) -> StoreResult<Conversation> {
+    /// Marks the conversation as deleted. Fails with `erasure_blocked` if that would erase a disputed
+    /// task.
+    pub async fn delete_conversation(&self, id: ConversationId) -> StoreResult<Conversation> {
         self.write(transaction!(|sql| erasure::mark_deleted(sql, id).await))
             .await
     }
 
-    async fn delete_idle_conversations(
+    /// Marks these conversations as deleted, unless they are in use or have had a new turn since
+    /// `idle_since`. Returns the conversations that are now marked.
+    pub async fn delete_idle_conversations(
         &self,
         ids: Vec<ConversationId>,
         idle_since: Timestamp,
@@ -456,7 +496,8 @@ impl ConversationStore for SqlStore {
             .await
     }
 
-    async fn remove_turn(
+    /// Detaches a turn from its conversation, so that it becomes an ordinary task.
+    pub async fn remove_turn(
         &self,
         id: ConversationId,
         task: TaskId,
@@ -469,7 +510,9 @@ impl ConversationStore for SqlStore {
             .await
     }
 
-    async fn erase_conversations(
+    /// Erases the next batch of rows of these deleted conversations. Returns `None` when nothing is
+    /// left, apart from rows that are locked, or that an open undo needs.
+    pub async fn erase_conversations(
         &self,
         ids: Vec<ConversationId>,
         locks: LockPolicy,

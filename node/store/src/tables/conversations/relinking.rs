@@ -5,7 +5,6 @@
 //!
 //! This file removes a turn, or makes turns follow a different predecessor.
 
-use muster_actors::ports::store::TurnRemoval;
 use muster_protocol::base::ids::{ConversationId, TaskId};
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
@@ -17,6 +16,7 @@ use muster_protocol::tasks::record::warnings::TaskWarning;
 use super::{UPDATE, erasure, history, lock, update_values};
 use crate::sql::{Sql, SqlFailure, values};
 use crate::tables::tasks::{erased_keys, reads};
+use crate::types::TurnRemoval;
 
 /// Defines `later` as the turn `?1` and all turns that follow it.
 const WITH_LATER_TURNS: &str = "WITH RECURSIVE later (id) AS (SELECT ?1::uuid

@@ -4,7 +4,6 @@
 //! A saved state is used only after its turn has completed. If a worker starts a turn again, the
 //! states that the earlier run saved are deleted.
 
-use muster_actors::ports::store::TurnStateKey;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::conversations::state::{NAMES_MAX, StoredState};
@@ -14,6 +13,7 @@ use crate::damage::Damage;
 use crate::sql::{Sql, SqlFailure, values};
 use crate::tables::tasks::reads;
 use crate::turn_state_rows::{COLUMNS, read};
+use crate::types::TurnStateKey;
 
 /// An SQL condition: the turn `path.id` has completed, and has saved a state with the name `?2` for
 /// the agent `?3` or the owner `?4`.

@@ -7,16 +7,14 @@
 
 use std::sync::LazyLock;
 
-use async_trait::async_trait;
-use muster_actors::ports::store::StoreResult;
-use muster_actors::ports::store::invitations::{Invitation, InvitationStore};
 use muster_protocol::base::ids::AgentId;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::money::negotiation::NegotiationOffer;
 
-use crate::SqlStore;
 use crate::sql::{Row, SqlFailure, transaction, values};
 use crate::tables::json_markers;
+use crate::types::Invitation;
+use crate::{Store, StoreResult};
 
 /// The query for the negotiations and payment channels that are waiting for an agent's response.
 /// Each subquery has its own limit. Otherwise, strangers could fill the result with offers, and the
@@ -93,9 +91,14 @@ fn read_invitation(row: &mut Row<'_>, agent: AgentId) -> Result<Option<Invitatio
     Ok(Some(Invitation::Negotiation(negotiation_id)))
 }
 
-#[async_trait]
-impl InvitationStore for SqlStore {
-    async fn invitations(
+impl Store {
+    /// Returns the negotiations and payment channels that may be waiting for this agent, and whose
+    /// deadline is after `now`.
+    ///
+    /// An agent can be on either side of a negotiation or a payment channel, which makes four
+    /// groups of results. `limit` applies to each group separately. If a group exceeds the limit,
+    /// the latest deadlines come first, and the owners that have sent the invitations take turns.
+    pub async fn invitations(
         &self,
         agent: AgentId,
         now: Timestamp,

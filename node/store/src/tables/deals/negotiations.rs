@@ -5,11 +5,6 @@
 //! task may have to handle an offer. [`DealWrites`] holds these effects, which are stored in the
 //! same transaction as the negotiation.
 
-use async_trait::async_trait;
-use muster_actors::ports::store::deals::DealWrites;
-use muster_actors::ports::store::{
-    NegotiationFilter, NegotiationStore, PageRequest, ResultPage, StoreError, StoreResult,
-};
 use muster_protocol::base::ids::{AgreementId, NegotiationId};
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
@@ -20,11 +15,12 @@ use muster_protocol::money::negotiation::{
 };
 
 use super::waits;
-use crate::SqlStore;
 use crate::sql::pages::placeholders;
 use crate::sql::{Row, Sql, SqlFailure, transaction, values};
 use crate::tables::lists::read_page;
 use crate::tables::{agents, lists};
+use crate::types::{DealWrites, NegotiationFilter, PageRequest, ResultPage};
+use crate::{Store, StoreError, StoreResult};
 
 /// The columns of a negotiation, in the order that [`read_negotiation`] and [`create`] use. Lists
 /// are ordered by `listed_as` rather than by `id`, because the agent that opens a negotiation may
@@ -274,14 +270,16 @@ async fn withdraw_agreement(
         .await
 }
 
-#[async_trait]
-impl NegotiationStore for SqlStore {
-    async fn server_seed(&self, first: [u8; 32]) -> StoreResult<[u8; 32]> {
+impl Store {
+    /// Stores the seed of the server's signing key unless one exists. Returns the stored seed.
+    pub async fn server_seed(&self, first: [u8; 32]) -> StoreResult<[u8; 32]> {
         self.write(transaction!(|sql| server_seed(sql, first).await))
             .await
     }
 
-    async fn create_negotiation(
+    /// Adds a negotiation. Fails with `AlreadyExists` if the id is taken, and with `LimitReached`
+    /// if the initiator already has `open_max` open negotiations.
+    pub async fn create_negotiation(
         &self,
         new: Negotiation,
         open_max: usize,
@@ -295,12 +293,13 @@ impl NegotiationStore for SqlStore {
         .await
     }
 
-    async fn negotiation(&self, id: NegotiationId) -> StoreResult<Negotiation> {
+    pub async fn negotiation(&self, id: NegotiationId) -> StoreResult<Negotiation> {
         self.read(transaction!(|sql| negotiation(sql, id).await))
             .await
     }
 
-    async fn negotiations(
+    /// Lists negotiations in the order of their start times.
+    pub async fn negotiations(
         &self,
         filter: NegotiationFilter,
         page: PageRequest,
@@ -309,7 +308,9 @@ impl NegotiationStore for SqlStore {
             .await
     }
 
-    async fn change_negotiation(
+    /// Atomically updates a negotiation and adds its agreement, if any. Fails with `Conflict` if
+    /// `version` is outdated.
+    pub async fn change_negotiation(
         &self,
         expected_version: u64,
         updated: Negotiation,
@@ -323,7 +324,9 @@ impl NegotiationStore for SqlStore {
         .await
     }
 
-    async fn negotiations_due(
+    /// Lists the negotiations that are still stored as open after their deadline, most overdue
+    /// first.
+    pub async fn negotiations_due(
         &self,
         now: Timestamp,
         limit: usize,
@@ -334,17 +337,18 @@ impl NegotiationStore for SqlStore {
         .await
     }
 
-    async fn agreement(&self, id: AgreementId) -> StoreResult<Agreement> {
+    pub async fn agreement(&self, id: AgreementId) -> StoreResult<Agreement> {
         self.read(transaction!(|sql| agreement(sql, id).await))
             .await
     }
 
-    async fn agreement_use(&self, id: AgreementId) -> StoreResult<AgreementUse> {
+    pub async fn agreement_use(&self, id: AgreementId) -> StoreResult<AgreementUse> {
         self.read(transaction!(|sql| agreement_use(sql, id).await))
             .await
     }
 
-    async fn withdraw_agreement(
+    /// Withdraws an agreement if it is unused. Returns the agreement's state afterwards.
+    pub async fn withdraw_agreement(
         &self,
         id: AgreementId,
         now: Timestamp,

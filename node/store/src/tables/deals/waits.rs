@@ -5,21 +5,19 @@
 //! being processed. Each change therefore increments the row's `revision`, so that the newer change
 //! is not lost.
 
-use async_trait::async_trait;
-use muster_actors::ports::store::deals::{Deal, DealStore, DealWait, DealWrites, DueDealWait};
-use muster_actors::ports::store::{StoreError, StoreResult};
 use muster_protocol::base::ids::{NegotiationId, TaskId, TeamId, VoteId};
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::tasks::damage::PLACEHOLDER;
 use muster_protocol::tasks::worker_check::check_worker;
 
-use crate::SqlStore;
 use crate::damage::Damage;
 use crate::sql::{Row, Sql, SqlFailure, transaction, values};
 use crate::tables::tasks::jobs::after_end::FAILED_HANDLER_TEAM;
 use crate::tables::tasks::jobs::locks;
 use crate::tables::tasks::writes;
+use crate::types::{Deal, DealWait, DealWrites, DueDealWait};
+use crate::{Store, StoreError, StoreResult};
 
 /// The condition that selects a deal's row, unless the row has changed since it was read.
 const MATCHES_REVISION: &str = "deal = ?1 AND team = ?2 AND revision = ?3";
@@ -101,9 +99,12 @@ fn read_due_wait(row: &mut Row<'_>) -> Result<DueDealWait, SqlFailure> {
     })
 }
 
-#[async_trait]
-impl DealStore for SqlStore {
-    async fn due_deal_waits(&self, now: Timestamp, limit: usize) -> StoreResult<Vec<DueDealWait>> {
+impl Store {
+    pub async fn due_deal_waits(
+        &self,
+        now: Timestamp,
+        limit: usize,
+    ) -> StoreResult<Vec<DueDealWait>> {
         const DUE: &str = "SELECT deal, team, task, agent, ends_at, revision, result,
                 (SELECT ended_at IS NULL FROM tasks WHERE tasks.id = deal_waits.task) IS NOT TRUE
             FROM deal_waits WHERE due_at <= ?1 ORDER BY due_at LIMIT ?2";
@@ -113,7 +114,13 @@ impl DealStore for SqlStore {
             .await
     }
 
-    async fn set_deal_result(&self, deal: Deal, revision: u64, result: Json) -> StoreResult<()> {
+    /// Stores the result of a deal. Does nothing if the wait's revision has changed.
+    pub async fn set_deal_result(
+        &self,
+        deal: Deal,
+        revision: u64,
+        result: Json,
+    ) -> StoreResult<()> {
         let update = format!(
             "UPDATE deal_waits SET result = ?4, revision = revision + 1 WHERE {MATCHES_REVISION}"
         );
@@ -126,7 +133,10 @@ impl DealStore for SqlStore {
             .await
     }
 
-    async fn finish_deal_wait(
+    /// Sets when a waiting task is checked next, or deletes its record if `due_at` is `None`. Each
+    /// change to the deal increments the record's revision, and this does nothing if `revision` is
+    /// outdated.
+    pub async fn finish_deal_wait(
         &self,
         deal: Deal,
         revision: u64,

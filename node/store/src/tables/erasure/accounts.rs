@@ -1,6 +1,5 @@
 //! Erases the remaining rows of agents and users, after their own tasks have been deleted.
 
-use muster_actors::ports::store::erasure::{AccountId, UnsettledFunds};
 use muster_protocol::realtime::app::RealtimeApp;
 use muster_protocol::tasks::record::{NOBODY, Task};
 
@@ -11,6 +10,7 @@ use crate::tables::realtime::apps;
 use crate::tables::tasks::cleanups;
 use crate::tables::tasks::columns::{WITHOUT_INPUT, read_task};
 use crate::tables::{idempotency, messages};
+use crate::types::{AccountId, UnsettledFunds};
 
 /// The statements for rows that outlive an erased account. They replace the account's id with the
 /// placeholder [`NOBODY`], which is parameter `?3`.

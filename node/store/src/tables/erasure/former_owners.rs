@@ -4,11 +4,11 @@
 //! Each record is a row of `meta`, whose value is the agent's id. Only agents that have had money
 //! get one, and the records are deleted with their user.
 
-use muster_actors::ports::store::erasure::AccountId;
 use muster_protocol::base::ids::{AgentId, UserId};
 
 use super::id_list_parameter;
 use crate::sql::{Row, Sql, SqlFailure, Value, values};
+use crate::types::AccountId;
 
 const IS_OF_USER: &str = "key >= ?1 AND key <= ?2";
 

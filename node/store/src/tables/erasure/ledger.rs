@@ -1,9 +1,6 @@
 //! The ledger's part in an erasure. Money that is not settled prevents the erasure. The ledger's
 //! entries remain, but the text that users wrote into them is removed.
 
-use muster_actors::ports::store::erasure::{
-    AccountId, LISTED_RECORDS_MAX, TaskSelection, UnsettledFunds,
-};
 use muster_protocol::base::ids::{LedgerEntryId, TaskId};
 use muster_protocol::tasks::refunds::open_dispute_tag_id;
 
@@ -12,6 +9,7 @@ use super::{ROWS_MAX, id_list_parameter};
 use crate::sql::{Row, Sql, SqlFailure, Value, values};
 use crate::tables::idempotency;
 use crate::tables::tasks::selection::is_disputed;
+use crate::types::{AccountId, LISTED_RECORDS_MAX, TaskSelection, UnsettledFunds};
 
 /// Returns the money that keeps these accounts from being erased, or `None` if there is none. It
 /// can be in a balance, in escrow, or in a payment channel that is not closed yet.

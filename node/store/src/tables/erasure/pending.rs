@@ -10,7 +10,6 @@
 //! * A *class* defines a hosted agent, which is a long-lived object such as a chat room. The owner
 //!   of a class is a user or an agent.
 
-use muster_actors::ports::store::erasure::{AccountId, ErasureSubject, UnsettledFunds};
 use muster_protocol::base::ids::CredentialId;
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
@@ -23,6 +22,7 @@ use crate::tables::accounts::users;
 use crate::tables::owners::lock_user;
 use crate::tables::usage::deleted;
 use crate::tables::{agents, revocations};
+use crate::types::{AccountId, ErasureSubject, UnsettledFunds};
 
 fn primary_key(subject: &ErasureSubject) -> [Value<'_>; 3] {
     match subject {

@@ -1,15 +1,15 @@
 //! Finds what the response and the audit line of an erasure report.
 
-use muster_actors::ports::store::erasure::{
-    AccountId, IdentifyingRecord, LISTED_RECORDS_MAX, LISTED_SELLERS_MAX, TaskSelection,
-    UnattributedData,
-};
 use muster_protocol::base::ids::{AgentId, ConversationId, TaskId};
 use muster_protocol::conversations::conversation::ConversationOwner;
 
 use super::selection::{OF_END_USER, selection_condition};
 use crate::sql::{Sql, SqlFailure, Value, values};
 use crate::tables::tasks::boundary;
+use crate::types::{
+    AccountId, IdentifyingRecord, LISTED_RECORDS_MAX, LISTED_SELLERS_MAX, TaskSelection,
+    UnattributedData,
+};
 
 const OWNER_OF_CLIENT: &str = "(SELECT a.owner FROM agents a WHERE a.id = ?1)";
 

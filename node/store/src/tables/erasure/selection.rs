@@ -1,9 +1,8 @@
 //! The SQL that selects the tasks of an erasure.
 
-use muster_actors::ports::store::erasure::TaskSelection;
-
 use crate::sql::{Value, values};
 use crate::tables::tasks::boundary;
+use crate::types::TaskSelection;
 
 /// The condition that a task belongs to the end user `?2` of the client `?1`.
 ///

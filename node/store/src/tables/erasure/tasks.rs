@@ -3,9 +3,6 @@
 //! another owner's worker has created.
 
 use futures_util::future::try_join;
-use muster_actors::ports::store::erasure::{
-    AccountId, DeletedTask, ExpiryCursor, LISTED_RECORDS_MAX, TaskErasureStep, TaskSelection,
-};
 use muster_protocol::base::idempotency::KEY_RETENTION_MS;
 use muster_protocol::base::ids::{ConversationId, TaskId};
 use muster_protocol::base::json::Json;
@@ -24,6 +21,9 @@ use crate::tables::tasks::chunk_deletion::{self, CHUNK_COUNT};
 use crate::tables::tasks::selection::creation_time;
 use crate::tables::tasks::{boundary, cleanups, erased_keys, reads, retries};
 use crate::tables::{files, idempotency, losses, messages, usage};
+use crate::types::{
+    AccountId, DeletedTask, ExpiryCursor, LISTED_RECORDS_MAX, TaskErasureStep, TaskSelection,
+};
 
 /// The maximum number of tasks that one transaction erases.
 const TASKS_MAX: usize = 32;

@@ -2,8 +2,6 @@
 //! entries that they wrote. An entry is a note in a team's shared memory, and `team_terms` is the
 //! search index of the entries.
 
-use muster_actors::ports::store::deals::{Deal, DealWrites};
-use muster_actors::ports::store::erasure::AccountId;
 use muster_protocol::base::ids::{AgentId, EntryId, TeamId};
 use muster_protocol::base::json::Json;
 use muster_protocol::teams::{Team, Vote};
@@ -13,6 +11,7 @@ use crate::sql::pages::saturating_i64;
 use crate::sql::{Row, Sql, SqlFailure, Value, values};
 use crate::tables::deals::waits;
 use crate::tables::{idempotency, json_markers, teams};
+use crate::types::{AccountId, Deal, DealWrites};
 
 /// The maximum number of entries that one transaction deletes. It is small, because each entry may
 /// have many rows in the search index.

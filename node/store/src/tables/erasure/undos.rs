@@ -5,13 +5,13 @@
 //! A request to delete such a task is rejected. An erasure that has already begun waits instead.
 //! An account cannot be erased either while an undo or another cleanup of its agents has yet to run.
 
-use muster_actors::ports::store::erasure::{AccountId, LISTED_RECORDS_MAX, TaskSelection};
 use muster_protocol::base::ids::{ConversationId, TaskId};
 
 use super::id_list_parameter;
 use super::selection::{selection_condition, with_erased_tree};
 use crate::sql::{Sql, SqlFailure, values};
 use crate::tables::tasks::{boundary, cleanups, retries};
+use crate::types::{AccountId, LISTED_RECORDS_MAX, TaskSelection};
 
 /// A query for the ids of the turns of the conversation `?1`, and of their descendants.
 const SELECT_IN_CONVERSATION: &str = "SELECT turns.task FROM turns WHERE turns.conversation = ?1

@@ -8,14 +8,14 @@
 //! A reader that acts for a task has a *scope*. The scope names the tasks and the conversation
 //! whose files the reader may read.
 
-use muster_actors::ports::store::StoreError;
-use muster_actors::ports::store::files::{FileAttachment, FileParty, FileReader, TaskScope};
 use muster_protocol::base::ids::{AgentId, FileId, TaskId};
 use muster_protocol::files::file::StoredFile;
 
 use super::{COLUMNS, read_file};
+use crate::StoreError;
 use crate::sql::{Sql, SqlFailure, Value, values};
 use crate::tables::tasks::boundary;
+use crate::types::{FileAttachment, FileParty, FileReader, TaskScope};
 
 /// The beginning of a query for the tasks `t` to which the file `?1` is attached. The caller
 /// appends a condition.

@@ -7,7 +7,6 @@
 
 use std::collections::HashMap;
 
-use muster_actors::ports::store::files::{DUE_IMMEDIATELY, FileSelection, HolderId};
 use muster_protocol::base::ids::{AgentId, FileId, TaskId};
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::files::file::StoredFile;
@@ -15,6 +14,7 @@ use muster_protocol::files::file::StoredFile;
 use super::holds::CLASS_OWNER_OWNS_FILE;
 use super::{COLUMNS, read_file};
 use crate::sql::{Row, Sql, SqlFailure, Value, values};
+use crate::types::{DUE_IMMEDIATELY, FileSelection, HolderId};
 
 /// The number of content pieces per file that one transaction deletes. It is small, because SQLite
 /// overwrites deleted data.

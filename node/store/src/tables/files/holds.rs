@@ -2,13 +2,13 @@
 //! schedule, a message or a hosted agent's instance that mentions the file. If the hold `is_shared`,
 //! the holder's recipient may also read the file.
 
-use muster_actors::ports::store::files::{FilesToHold, HolderId};
 use muster_protocol::base::ids::FileId;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::files::references::MentionedFiles;
 
 use super::{COLUMNS, attachments, read_file};
 use crate::sql::{Sql, SqlFailure, Value, values};
+use crate::types::{FilesToHold, HolderId};
 
 /// The maximum number of holds that [`insert`] should receive for a transaction of its own.
 pub const HOLDS_PER_TRANSACTION: usize = 500;

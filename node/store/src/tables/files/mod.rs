@@ -12,20 +12,18 @@ mod attachments;
 pub mod deletion;
 pub mod holds;
 
-use async_trait::async_trait;
 use bytes::Bytes;
-use muster_actors::ports::store::files::{
-    DUE_IMMEDIATELY, DuplicateCriteria, FileAttachment, FileReader, FileSelection, FileStore,
-    FilesToHold, HolderId, NewPiece,
-};
-use muster_actors::ports::store::{StoreError, StoreResult};
 use muster_protocol::base::ids::{AgentId, FileId, TaskId};
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::files::file::StoredFile;
 
-use crate::SqlStore;
 use crate::sql::row::damaged_row_error;
 use crate::sql::{Dialect, Row, Sql, SqlFailure, transaction, values};
+use crate::types::{
+    DUE_IMMEDIATELY, DuplicateCriteria, FileAttachment, FileReader, FileSelection, FilesToHold,
+    HolderId, NewPiece,
+};
+use crate::{Store, StoreError, StoreResult};
 
 const COLUMNS: &str = "id, client, external_client, name, media_type, size, sha256, piece_bytes, is_in_bucket, created_at";
 
@@ -226,21 +224,30 @@ async fn raise_bucket_mark(sql: &Sql<'_>, time: Timestamp) -> Result<Timestamp, 
     Ok(earlier_time)
 }
 
-#[async_trait]
-impl FileStore for SqlStore {
-    async fn begin_upload(&self, file: StoredFile, due_at: Timestamp) -> StoreResult<()> {
+impl Store {
+    /// Records an upload before any of its content is written. The upload is deleted at `due_at`
+    /// unless it makes progress.
+    pub async fn begin_upload(&self, file: StoredFile, due_at: Timestamp) -> StoreResult<()> {
         self.write(transaction!(|sql| insert_upload(sql, &file, due_at).await))
             .await
     }
 
-    async fn add_piece(&self, file: FileId, piece: NewPiece, due_at: Timestamp) -> StoreResult<()> {
+    /// Adds a piece to an upload. Fails with `NotFound` if the upload has been discarded.
+    pub async fn add_piece(
+        &self,
+        file: FileId,
+        piece: NewPiece,
+        due_at: Timestamp,
+    ) -> StoreResult<()> {
         self.write(transaction!(
             |sql| add_piece(sql, file, &piece, due_at).await
         ))
         .await
     }
 
-    async fn finish_upload(
+    /// Makes the file readable. If its owner already has an identical file, the upload is discarded
+    /// and the existing file is returned.
+    pub async fn finish_upload(
         &self,
         file: StoredFile,
         retain_until: Timestamp,
@@ -254,7 +261,10 @@ impl FileStore for SqlStore {
             .await
     }
 
-    async fn reuse_file(
+    /// Returns the owner's oldest file that is identical to `file`, and extends that file's
+    /// retention to `retain_until`. The file can still be deleted earlier, if it is attached to a
+    /// task and that task is deleted.
+    pub async fn reuse_file(
         &self,
         file: StoredFile,
         sameness: DuplicateCriteria,
@@ -270,7 +280,9 @@ impl FileStore for SqlStore {
             .await
     }
 
-    async fn file(
+    /// Returns a completely uploaded file, if the reader may read it. Without a reader, access is
+    /// not checked.
+    pub async fn file(
         &self,
         id: FileId,
         reader: Option<FileReader>,
@@ -284,7 +296,9 @@ impl FileStore for SqlStore {
             .await
     }
 
-    async fn open_task_foreign_to_file(
+    /// Returns one of the agent's open tasks, if the agent has access to the file as a worker but has
+    /// no open task of the file's client. That task's client may have supplied the file's id.
+    pub async fn open_task_foreign_to_file(
         &self,
         file: FileId,
         agent: AgentId,
@@ -296,12 +310,13 @@ impl FileStore for SqlStore {
             .await
     }
 
-    async fn raise_bucket_mark(&self, time: Timestamp) -> StoreResult<Timestamp> {
+    /// Raises the time that this database last wrote into the bucket, and returns the earlier time.
+    pub async fn raise_bucket_mark(&self, time: Timestamp) -> StoreResult<Timestamp> {
         self.write(transaction!(|sql| raise_bucket_mark(sql, time).await))
             .await
     }
 
-    async fn file_piece(&self, id: FileId, number: u64) -> StoreResult<Option<Bytes>> {
+    pub async fn file_piece(&self, id: FileId, number: u64) -> StoreResult<Option<Bytes>> {
         let query = "SELECT data FROM file_pieces WHERE file = ?1 AND number = ?2";
         let read = |row: &mut Row<'_>| Ok(Bytes::copy_from_slice(row.cell()?.bytes()));
         self.read(transaction!(|sql| sql
@@ -310,7 +325,9 @@ impl FileStore for SqlStore {
             .await
     }
 
-    async fn attach_files(
+    /// Attaches files to a task. If the reader may not read one of the files, nothing changes and
+    /// that file's id is returned. Fails with `LimitReached` if the task would have too many files.
+    pub async fn attach_files(
         &self,
         attachment: FileAttachment,
         reader: FileReader,
@@ -324,7 +341,8 @@ impl FileStore for SqlStore {
             .await
     }
 
-    async fn hold_files(
+    /// Makes each holder hold the files. Until `stored_by`, a holder need not exist.
+    pub async fn hold_files(
         &self,
         holders: Vec<HolderId>,
         files: FilesToHold,
@@ -355,7 +373,8 @@ impl FileStore for SqlStore {
         Ok(())
     }
 
-    async fn files_of_task(&self, task: TaskId) -> StoreResult<Vec<StoredFile>> {
+    /// Lists the files that are attached to a task, oldest first.
+    pub async fn files_of_task(&self, task: TaskId) -> StoreResult<Vec<StoredFile>> {
         let query = format!(
             "SELECT {COLUMNS} FROM task_files JOIN files ON id = file WHERE task = ?1 AND state = 'ready' ORDER BY file"
         );
@@ -365,17 +384,19 @@ impl FileStore for SqlStore {
             .await
     }
 
-    async fn holder_kinds(&self, file: FileId, now: Timestamp) -> StoreResult<Vec<String>> {
+    /// Returns the kinds of holders that keep the file at `now`.
+    pub async fn holder_kinds(&self, file: FileId, now: Timestamp) -> StoreResult<Vec<String>> {
         self.read(transaction!(|sql| holds::holder_kinds(sql, file, now).await))
             .await
     }
 
-    async fn discard_files(&self, selection: FileSelection) -> StoreResult<usize> {
+    /// Makes files unreadable, and marks them for immediate deletion. Returns their number.
+    pub async fn discard_files(&self, selection: FileSelection) -> StoreResult<usize> {
         self.write(transaction!(|sql| deletion::discard(sql, &selection).await))
             .await
     }
 
-    async fn due_files(&self, now: Timestamp, limit: usize) -> StoreResult<Vec<FileId>> {
+    pub async fn due_files(&self, now: Timestamp, limit: usize) -> StoreResult<Vec<FileId>> {
         let query = "SELECT id FROM files WHERE due_at IS NOT NULL AND due_at <= ?1 ORDER BY due_at LIMIT ?2";
         self.read(transaction!(|sql| sql
             .many(query, &values![now, limit], |row| row.take())
@@ -383,7 +404,10 @@ impl FileStore for SqlStore {
             .await
     }
 
-    async fn released_files(
+    /// Lists the files of these agents that may be ready for deletion. A file is listed if its due
+    /// time is `DUE_IMMEDIATELY`, for example because its task was deleted. It is also listed if
+    /// its deletion has begun but not finished.
+    pub async fn released_files(
         &self,
         clients: Vec<AgentId>,
         now: Timestamp,
@@ -396,7 +420,13 @@ impl FileStore for SqlStore {
             .await
     }
 
-    async fn review_files(&self, ids: Vec<FileId>, now: Timestamp) -> StoreResult<Vec<StoredFile>> {
+    /// Checks whether these due files are still needed, and returns the ones that the caller must
+    /// delete. If the caller fails to delete a file, the file becomes due again after a minute.
+    pub async fn review_files(
+        &self,
+        ids: Vec<FileId>,
+        now: Timestamp,
+    ) -> StoreResult<Vec<StoredFile>> {
         self.write(transaction!(|sql| deletion::discard_unneeded(
             sql, &ids, now
         )
@@ -404,7 +434,9 @@ impl FileStore for SqlStore {
             .await
     }
 
-    async fn delete_file_rows(&self, ids: Vec<FileId>) -> StoreResult<bool> {
+    /// Deletes a few pieces of each of these discarded files. When no pieces are left, deletes the
+    /// files' records. Returns whether the files are completely gone.
+    pub async fn delete_file_rows(&self, ids: Vec<FileId>) -> StoreResult<bool> {
         self.write(transaction!(
             |sql| deletion::delete_next_rows(sql, &ids).await
         ))

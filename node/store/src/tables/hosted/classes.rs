@@ -6,14 +6,15 @@
 //! level that is allowed. When a class changes owner, `access_min` is set so that the former
 //! owner's instances do not become more accessible.
 
-use muster_actors::ports::store::{AgentClass, ClassOwner, StoreError};
 use muster_protocol::base::json::Json;
 use muster_protocol::hosted::frame::Access;
 use smol_str::SmolStr;
 
 use super::file_holds;
+use crate::StoreError;
 use crate::damage::Damage;
 use crate::sql::{Row, Sql, SqlFailure, values};
+use crate::types::{AgentClass, ClassOwner};
 
 const SELECT_CLASSES: &str = "SELECT class, owner, needs_credential, owner_only, access_min,
     is_public_by_default, instances, project, package, deployment_keys FROM hosted_classes";

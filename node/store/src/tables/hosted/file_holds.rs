@@ -8,7 +8,6 @@
 
 use std::collections::BTreeSet;
 
-use muster_actors::ports::store::files::HolderId;
 use muster_protocol::base::idempotency::derive_id;
 use muster_protocol::base::ids::FileId;
 use muster_protocol::base::json::Json;
@@ -22,6 +21,7 @@ use parking_lot::Mutex;
 use crate::sql::{Row, Sql, SqlFailure, Value, values};
 use crate::tables::files::deletion;
 use crate::tables::files::holds::{self, CLASS_OWNER_OWNS_FILE, NewHold};
+use crate::types::HolderId;
 
 /// The number of classes that the node remembers having warned of.
 const WARNED_CLASSES_MAX: usize = 1_000;

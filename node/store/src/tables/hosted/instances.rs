@@ -6,7 +6,6 @@
 //! the instance a higher *epoch* number. Every write by a node locks the instance's row and checks
 //! the epoch, so a former owner's writes are rejected.
 
-use muster_actors::ports::store::StoreError;
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::hosted::PAGE_BYTES;
@@ -14,6 +13,7 @@ use muster_protocol::hosted::names::InstanceKey;
 use muster_protocol::hosted::storage::{ClaimedInstance, DatabasePages, InstanceChange};
 
 use super::file_holds;
+use crate::StoreError;
 use crate::damage::{Damage, is_json};
 use crate::sql::{Row, Sql, SqlFailure, values};
 

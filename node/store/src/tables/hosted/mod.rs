@@ -1,6 +1,4 @@
-//! Implements `HostedStore`, which stores hosted agents. A hosted agent is a long-lived object,
-//! such as a chat room, that is defined by a *class*. Each named *instance* of the class has a JSON
-//! state, a SQLite database and timers.
+//! Stores hosted agents. Each instance of a class has a JSON state, a SQLite database and timers.
 //!
 //! A node must *claim* an instance, and so become its only owner, before it may change the
 //! instance. Each claim gets a higher `epoch` number. The store uses this number to recognize and
@@ -12,10 +10,6 @@ mod file_holds;
 mod instances;
 mod timers;
 
-use async_trait::async_trait;
-use muster_actors::ports::store::{
-    AgentClass, ClassOwner, DueTimer, HostedStore, NewTimer, StoreError, StoreResult,
-};
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::hosted::frame::Access;
@@ -24,12 +18,18 @@ use muster_protocol::hosted::storage::{ClaimedInstance, InstanceChange};
 use muster_protocol::hosted::timer::HostedTimer;
 use smol_str::SmolStr;
 
-use crate::SqlStore;
 use crate::sql::transaction;
+use crate::types::{AgentClass, ClassOwner, DueTimer, NewTimer};
+use crate::{Store, StoreError, StoreResult};
 
-#[async_trait]
-impl HostedStore for SqlStore {
-    async fn claim_class(
+impl Store {
+    /// Registers a class when a process starts to host it. `owners` lists the accounts on whose
+    /// behalf the process acts.
+    ///
+    /// If the class has no owner yet, the first account in `owners` becomes its owner. That account
+    /// may own at most `classes_max` classes. If an account in `owners` already owns the class, the
+    /// class's `access` is updated.
+    pub async fn claim_class(
         &self,
         name: SmolStr,
         access: Access,
@@ -47,12 +47,14 @@ impl HostedStore for SqlStore {
             .await
     }
 
-    async fn set_class_project(&self, class: AgentClass) -> StoreResult<()> {
+    /// Stores the class's `project_keys`, `package` and `deployment_keys`.
+    pub async fn set_class_project(&self, class: AgentClass) -> StoreResult<()> {
         self.write(transaction!(|sql| classes::set_project(sql, &class).await))
             .await
     }
 
-    async fn assign_class(
+    /// Sets a class's owner and `access_min` unconditionally, and forgets the class's project.
+    pub async fn assign_class(
         &self,
         name: SmolStr,
         owner: ClassOwner,
@@ -65,7 +67,8 @@ impl HostedStore for SqlStore {
             .await
     }
 
-    async fn purge_class_timers(&self, name: SmolStr, rows_max: usize) -> StoreResult<usize> {
+    /// Deletes up to `rows_max` of a class's timers. Returns the number deleted.
+    pub async fn purge_class_timers(&self, name: SmolStr, rows_max: usize) -> StoreResult<usize> {
         self.write(transaction!(|sql| classes::purge_table(
             sql,
             "hosted_timers",
@@ -76,24 +79,31 @@ impl HostedStore for SqlStore {
             .await
     }
 
-    async fn purge_class(&self, name: SmolStr, rows_max: usize) -> StoreResult<usize> {
+    /// Deletes up to `rows_max` rows of a class's data. Once no data remains, deletes the class
+    /// itself. Returns the number of rows deleted.
+    pub async fn purge_class(&self, name: SmolStr, rows_max: usize) -> StoreResult<usize> {
         self.write(transaction!(
             |sql| classes::purge(sql, &name, rows_max).await
         ))
         .await
     }
 
-    async fn classes_of(&self, owner: ClassOwner) -> StoreResult<Vec<SmolStr>> {
+    /// The names of an owner's classes.
+    pub async fn classes_of(&self, owner: ClassOwner) -> StoreResult<Vec<SmolStr>> {
         self.read(transaction!(|sql| classes::names_by_owner(sql, owner).await))
             .await
     }
 
-    async fn agent_class(&self, name: SmolStr) -> StoreResult<Option<AgentClass>> {
+    /// Reads a class. Returns `None` if the class has no owner.
+    pub async fn agent_class(&self, name: SmolStr) -> StoreResult<Option<AgentClass>> {
         self.read(transaction!(|sql| classes::find_class(sql, &name).await))
             .await
     }
 
-    async fn claim_instance(
+    /// Claims an instance for this node, so that the nodes that claimed it earlier can no longer
+    /// write. Fails with `LimitReached` if the instance is new and its class already has
+    /// `instances_max` instances.
+    pub async fn claim_instance(
         &self,
         key: InstanceKey,
         now: Timestamp,
@@ -107,17 +117,23 @@ impl HostedStore for SqlStore {
         Ok(claimed)
     }
 
-    async fn has_instance(&self, key: InstanceKey) -> StoreResult<bool> {
+    /// Returns whether an instance is running or has stored data.
+    pub async fn has_instance(&self, key: InstanceKey) -> StoreResult<bool> {
         self.read(transaction!(|sql| instances::exists(sql, &key).await))
             .await
     }
 
-    async fn instance_state(&self, key: InstanceKey) -> StoreResult<Option<(u64, Option<Json>)>> {
+    /// The newest epoch of an instance, and its state.
+    pub async fn instance_state(
+        &self,
+        key: InstanceKey,
+    ) -> StoreResult<Option<(u64, Option<Json>)>> {
         self.read(transaction!(|sql| instances::state(sql, &key).await))
             .await
     }
 
-    async fn save_instance(
+    /// Atomically stores an instance's state and the changed pages of its SQLite file.
+    pub async fn save_instance(
         &self,
         key: InstanceKey,
         epoch: u64,
@@ -133,7 +149,8 @@ impl HostedStore for SqlStore {
             .await
     }
 
-    async fn delete_instance_if_empty(&self, key: InstanceKey, epoch: u64) -> StoreResult<()> {
+    /// Deletes an instance that has no data, unless another node has claimed it.
+    pub async fn delete_instance_if_empty(&self, key: InstanceKey, epoch: u64) -> StoreResult<()> {
         self.write(transaction!(|sql| instances::delete_if_empty(
             sql, &key, epoch
         )
@@ -141,24 +158,29 @@ impl HostedStore for SqlStore {
             .await
     }
 
-    async fn delete_instance(&self, key: InstanceKey, epoch: u64) -> StoreResult<()> {
+    /// Deletes an instance with its state, pages and timers.
+    pub async fn delete_instance(&self, key: InstanceKey, epoch: u64) -> StoreResult<()> {
         self.write(transaction!(|sql| instances::delete(sql, &key, epoch).await))
             .await
     }
 
-    async fn remove_instance(&self, key: InstanceKey) -> StoreResult<()> {
+    /// Like `delete_instance`, regardless of which node has claimed the instance.
+    pub async fn remove_instance(&self, key: InstanceKey) -> StoreResult<()> {
         self.write(transaction!(|sql| instances::remove(sql, &key).await))
             .await
     }
 
-    async fn instance_database(&self, key: InstanceKey) -> StoreResult<Vec<u8>> {
+    /// An instance's SQLite file.
+    pub async fn instance_database(&self, key: InstanceKey) -> StoreResult<Vec<u8>> {
         self.read(transaction!(
             |sql| instances::read_database_file(sql, &key).await
         ))
         .await
     }
 
-    async fn set_timer(
+    /// Stores a timer, replacing any timer with the same id, and returns it. If the timer is
+    /// idempotent and an equivalent timer exists, returns the existing timer instead.
+    pub async fn set_timer(
         &self,
         key: InstanceKey,
         epoch: u64,
@@ -171,7 +193,8 @@ impl HostedStore for SqlStore {
             .await
     }
 
-    async fn timers(
+    /// A page of an instance's timers in firing order, or only the one with `id`.
+    pub async fn timers(
         &self,
         key: InstanceKey,
         id: Option<SmolStr>,
@@ -189,14 +212,23 @@ impl HostedStore for SqlStore {
             .await
     }
 
-    async fn cancel_timer(&self, key: InstanceKey, epoch: u64, id: SmolStr) -> StoreResult<bool> {
+    /// Deletes a timer, and returns whether it existed.
+    pub async fn cancel_timer(
+        &self,
+        key: InstanceKey,
+        epoch: u64,
+        id: SmolStr,
+    ) -> StoreResult<bool> {
         self.write(transaction!(
             |sql| timers::cancel(sql, &key, epoch, &id).await
         ))
         .await
     }
 
-    async fn lease_timers(
+    /// Reserves the due timers of `classes` for the caller alone. The reservation is called a
+    /// *lease*, and ends at `until`. Only the first timer of each instance is leased, because an
+    /// instance's timers run one after another.
+    pub async fn lease_timers(
         &self,
         classes: Vec<SmolStr>,
         now: Timestamp,
@@ -224,7 +256,9 @@ impl HostedStore for SqlStore {
             .await
     }
 
-    async fn overdue_timers(
+    /// Returns the instance of each timer that was due at `before`, except in the given classes. An
+    /// instance appears once for each such timer.
+    pub async fn overdue_timers(
         &self,
         except_classes: Vec<SmolStr>,
         before: Timestamp,
@@ -240,7 +274,8 @@ impl HostedStore for SqlStore {
             .await
     }
 
-    async fn extend_timer_leases(
+    /// Sets a new expiry on the timers' leases.
+    pub async fn extend_timer_leases(
         &self,
         leased: Vec<DueTimer>,
         until: Timestamp,
@@ -252,7 +287,9 @@ impl HostedStore for SqlStore {
             .await
     }
 
-    async fn end_timer(&self, leased: DueTimer, next: Option<HostedTimer>) -> StoreResult<()> {
+    /// Replaces a timer that has fired with `next`, or deletes it. Does nothing if the timer was
+    /// changed or cancelled in the meantime.
+    pub async fn end_timer(&self, leased: DueTimer, next: Option<HostedTimer>) -> StoreResult<()> {
         self.write(transaction!(|sql| timers::finish_run(
             sql,
             &leased,

@@ -10,7 +10,6 @@
 //! number rises each time a node takes over the instance, so the store can reject a node that no
 //! longer owns it.
 
-use muster_actors::ports::store::{DueTimer, NewTimer, StoreError};
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::files::references::MentionedFiles;
@@ -20,9 +19,11 @@ use smol_str::SmolStr;
 
 use super::file_holds;
 use super::instances::lock_at_epoch;
+use crate::StoreError;
 use crate::damage::Damage;
 use crate::sql::{Row, Sql, SqlFailure, Value, values};
 use crate::tables::row_counts;
+use crate::types::{DueTimer, NewTimer};
 
 /// Reads a timer. Returns `None` if it is damaged, so that the other timers in the result still
 /// run.

@@ -12,11 +12,11 @@
 //! is not there, it continues with the next older id in that index, and so on. This takes about as
 //! many steps as there are entries in the smallest index range.
 
-use muster_actors::ports::store::COUNTED_MAX;
 use muster_protocol::base::ids::{AgentId, UserId};
 
 use crate::sql::pages::capped_count_query;
 use crate::sql::{Dialect, Value};
+use crate::types::COUNTED_MAX;
 
 /// The two SQL statements of a list, and their shared parameters.
 #[derive(Debug)]

@@ -2,11 +2,10 @@
 //!
 //! A statement contains only the requested filters, because an optional filter such as
 //! `x IS NULL OR y = x` would prevent the use of any index. Totals are counted only up to
-//! [`muster_actors::ports::store::COUNTED_MAX`].
+//! [`crate::types::COUNTED_MAX`].
 
 mod builder;
 
-use muster_actors::ports::store::{HiringFilter, NegotiationFilter, PageRequest, ResultPage};
 use muster_protocol::base::ids::AgentId;
 use muster_protocol::money::negotiation::NegotiationStatus;
 use muster_protocol::money::payment_channel::ChannelStatus;
@@ -14,6 +13,7 @@ use muster_protocol::money::payment_channel::ChannelStatus;
 pub use self::builder::{IndexRange, ListBuilder, ListQueries};
 use crate::sql::pages::{build_page, id_upper_bound, page_rows};
 use crate::sql::{Dialect, RowDecoder, Sql, SqlFailure};
+use crate::types::{HiringFilter, NegotiationFilter, PageRequest, ResultPage};
 
 /// Reads a page of a list, skipping the `skip` newest rows. `cursor_of` returns a row's cursor.
 pub async fn read_page<T: Send>(

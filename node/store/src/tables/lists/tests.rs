@@ -1,6 +1,5 @@
 //! Uses each database's own diagnostics to check that lists do not scan a long history.
 
-use muster_actors::ports::store::{COUNTED_MAX, PageRequest, Store, TaskFilter};
 use muster_protocol::base::ids::{AgentId, UserId};
 use muster_protocol::limits::Limits;
 use muster_protocol::money::ledger::LedgerAccount;
@@ -10,12 +9,13 @@ use tokio_postgres::NoTls;
 use tokio_postgres::types::ToSql as PostgresToSql;
 
 use super::*;
-use crate::SqlStore;
+use crate::Store;
 use crate::conformance::{add_agent, user};
 use crate::sql::Value;
 use crate::sql::statement::{for_postgres, for_sqlite};
 use crate::tables::tasks::columns::LIST_COLUMNS;
 use crate::tables::tasks::lists::{TaskListBuilder, apply_filter};
+use crate::types::{COUNTED_MAX, PageRequest, TaskFilter};
 
 /// Rows of each table for each pair of agents.
 const HISTORY: u64 = 20_000;
@@ -33,7 +33,7 @@ struct Cast {
     strangers: Vec<AgentId>,
 }
 
-async fn cast(store: &dyn Store) -> Cast {
+async fn cast(store: &Store) -> Cast {
     store.create_user(user(1)).await.unwrap();
     let own = add_agent(store, 1, Some(user(1).id)).await.id;
     let other = add_agent(store, 2, None).await.id;
@@ -154,7 +154,7 @@ fn history(dialect: Dialect, cast: &Cast) -> Vec<String> {
 }
 
 /// Checks that the total of an agent's ledger entries is capped too.
-async fn check_account(store: &dyn Store, agent: AgentId) {
+async fn check_account(store: &Store, agent: AgentId) {
     let request = PageRequest {
         limit: ROWS as usize,
         after: None,
@@ -305,7 +305,7 @@ async fn lists_read_little_of_a_long_history_on_sqlite() {
     /// about 3,000 steps, and a scan of the history takes more than 80,000.
     const STEPS_MAX: i32 = 12_000;
     let folder = tempfile::tempdir().unwrap();
-    let store = SqlStore::embedded(folder.path(), &Limits::default()).unwrap();
+    let store = Store::embedded(folder.path(), &Limits::default()).unwrap();
     let cast = cast(&store).await;
     let c = Connection::open(folder.path().join("muster.db")).unwrap();
     for sql in history(Dialect::Sqlite, &cast) {
@@ -381,7 +381,7 @@ async fn lists_read_little_of_a_long_history_on_postgres() {
     const TOUCHED_MAX: f64 = 1_000.0;
     let server = muster_test_postgres::Server::start_without_fsync();
     let url = server.database("lists");
-    let store = SqlStore::postgres(&url, None, &Limits::default())
+    let store = Store::postgres(&url, None, &Limits::default())
         .await
         .unwrap();
     let cast = cast(&store).await;

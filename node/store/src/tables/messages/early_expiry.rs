@@ -1,6 +1,5 @@
 //! Expires the messages that wait for an agent that will never read them.
 
-use muster_actors::ports::store::DeliveryOutcome;
 use muster_protocol::base::ids::AgentId;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::webhooks::WebhookEvent;
@@ -8,6 +7,7 @@ use muster_protocol::webhooks::WebhookEvent;
 use super::{COLUMNS, lock, read_mail};
 use crate::sql::{Sql, SqlFailure, Value, values};
 use crate::tables::webhooks;
+use crate::types::DeliveryOutcome;
 
 /// How many messages one transaction expires.
 const ROWS_MAX: usize = 500;

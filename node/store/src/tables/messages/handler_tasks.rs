@@ -9,7 +9,6 @@
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
-use muster_actors::ports::store::{MessageToStore, StoreResult};
 use muster_protocol::agents::agent::Agent;
 use muster_protocol::agents::handlers::Handlers;
 use muster_protocol::base::ids::{AgentId, MessageId, TaskId, UserId};
@@ -20,11 +19,12 @@ use muster_protocol::tasks::record::task_hold::HoldCause;
 use muster_protocol::tasks::triggered::mark_restarted;
 
 use super::{COLUMNS, read_mail};
-use crate::SqlStore;
 use crate::sql::{Row, Sql, SqlFailure, Value, transaction, values};
 use crate::tables::tasks::columns::{WITHOUT_INPUT, read_task};
 use crate::tables::tasks::writes;
 use crate::tables::{agents, restores};
+use crate::types::MessageToStore;
+use crate::{Store, StoreResult};
 
 const BACKLOG_PAGE_SIZE: usize = 100;
 
@@ -217,7 +217,7 @@ async fn create_tasks_for_backlog(
 
 /// Gives an agent's open messages to its current handlers.
 pub async fn handle_waiting_messages(
-    store: &SqlStore,
+    store: &Store,
     id: AgentId,
     now: Timestamp,
 ) -> StoreResult<()> {
@@ -235,7 +235,7 @@ pub async fn handle_waiting_messages(
 
 /// Updates an agent. If the agent has new message handlers, they receive the messages that are
 /// already waiting, ahead of any later message.
-pub async fn update_agent(store: &SqlStore, previous: Agent, updated: Agent) -> StoreResult<()> {
+pub async fn update_agent(store: &Store, previous: Agent, updated: Agent) -> StoreResult<()> {
     let has_new_handler = updated
         .handlers
         .message_types()

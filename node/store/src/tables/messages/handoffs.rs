@@ -1,10 +1,6 @@
 //! Stores handoffs. A handoff is a message that offers a task to another agent, which can accept or
 //! decline the task.
 
-use async_trait::async_trait;
-use muster_actors::ports::store::{
-    HandoffStore, MessageAcceptance, MessageSettlement, MessageToStore, StoreError, StoreResult,
-};
 use muster_protocol::base::ids::{MessageId, TaskId};
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
@@ -13,12 +9,13 @@ use muster_protocol::messages::message::MessageVerdict;
 use muster_protocol::tasks::record::Task;
 use muster_protocol::tasks::record::queue_record::HandoffStage;
 
-use crate::SqlStore;
 use crate::sql::pages::placeholders;
 use crate::sql::{Row, Sql, SqlFailure, transaction, values};
 use crate::tables::messages;
 use crate::tables::tasks::hirings;
 use crate::tables::tasks::jobs::locks;
+use crate::types::{MessageAcceptance, MessageSettlement, MessageToStore};
+use crate::{Store, StoreError, StoreResult};
 
 const COLUMNS: &str = "message, task, parent_task, from_agent, to_agent, context, required_capabilities, price, created_at, \
      accepted_at, declined_at, reason";
@@ -192,9 +189,10 @@ pub async fn mark_cancelled(sql: &Sql<'_>, id: MessageId) -> Result<(), SqlFailu
     Ok(())
 }
 
-#[async_trait]
-impl HandoffStore for SqlStore {
-    async fn create_handoff(
+impl Store {
+    /// Atomically stores a message, its handoff and the new task, and moves the task's price into
+    /// escrow. Stores nothing if the message's idempotency key has been used before.
+    pub async fn create_handoff(
         &self,
         message: MessageToStore,
         task: Task,
@@ -208,16 +206,21 @@ impl HandoffStore for SqlStore {
         .await
     }
 
-    async fn handoff(&self, id: MessageId) -> StoreResult<Handoff> {
+    /// The handoff that came with a message.
+    pub async fn handoff(&self, id: MessageId) -> StoreResult<Handoff> {
         self.read(transaction!(|sql| handoff(sql, id).await)).await
     }
 
-    async fn handoff_of_task(&self, task: TaskId) -> StoreResult<Option<Handoff>> {
+    /// The handoff that created a task, if any.
+    pub async fn handoff_of_task(&self, task: TaskId) -> StoreResult<Option<Handoff>> {
         self.read(transaction!(|sql| find_by_task(sql, task).await))
             .await
     }
 
-    async fn answer_handoff(
+    /// Records the recipient's answer. Returns `None` if the answer is a duplicate. Declining marks
+    /// the task for cancellation. Fails with `Conflict` if the answer is no longer allowed
+    /// ([`Handoff::with_response`]).
+    pub async fn answer_handoff(
         &self,
         id: MessageId,
         decision: HandoffResponse,
@@ -229,12 +232,13 @@ impl HandoffStore for SqlStore {
         .await
     }
 
-    async fn handoffs_to_cancel(&self, limit: usize) -> StoreResult<Vec<MessageId>> {
+    /// Lists the declined handoffs whose tasks have yet to be cancelled.
+    pub async fn handoffs_to_cancel(&self, limit: usize) -> StoreResult<Vec<MessageId>> {
         self.read(transaction!(|sql| awaiting_cancellation(sql, limit).await))
             .await
     }
 
-    async fn mark_handoff_cancelled(&self, id: MessageId) -> StoreResult<()> {
+    pub async fn mark_handoff_cancelled(&self, id: MessageId) -> StoreResult<()> {
         self.write(transaction!(|sql| mark_cancelled(sql, id).await))
             .await
     }

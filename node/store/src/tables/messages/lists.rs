@@ -4,9 +4,6 @@
 //! A message is `open` while it still has to be delivered or acknowledged. The indexed column
 //! `lost` repeats the status of a message that failed, was rejected or expired.
 
-use muster_actors::ports::store::{
-    MailboxSender, MailboxSize, MessageFilter, MessageParty, PageRequest, ResultPage,
-};
 use muster_protocol::base::ids::AgentId;
 use muster_protocol::messages::message::{AgentMessage, MessageStatus};
 
@@ -15,6 +12,9 @@ use crate::sql::pages::{
     build_page, capped_count_query, page_rows, seq_to_cursor, seq_upper_bound,
 };
 use crate::sql::{Row, Sql, SqlFailure, Value, values};
+use crate::types::{
+    MailboxSender, MailboxSize, MessageFilter, MessageParty, PageRequest, ResultPage,
+};
 
 /// Returns whether the filter can match messages that the party has sent, and whether it can match
 /// messages that the party has received.

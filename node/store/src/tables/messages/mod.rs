@@ -26,13 +26,7 @@ mod replies;
 
 use std::collections::HashMap;
 
-use async_trait::async_trait;
 use futures_util::future::try_join;
-use muster_actors::ports::store::{
-    DeliveryOutcome, MailboxSize, MessageAcceptance, MessageFilter, MessageSettlement,
-    MessageStore, MessageToStore, PageRequest, QueuedMessage, ResultPage, StoreError, StoreResult,
-    queued_bytes,
-};
 use muster_protocol::base::ids::{AgentId, MessageId};
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::messages::handoff::NOT_ANSWERED_REASON;
@@ -48,7 +42,11 @@ use super::webhooks;
 use crate::damage::Damage;
 use crate::sql::pages::{placeholders, saturating_i64};
 use crate::sql::{Dialect, Row, Sql, SqlFailure, Value, transaction, values};
-use crate::{Backend, SqlStore};
+use crate::types::{
+    DeliveryOutcome, MailboxSize, MessageAcceptance, MessageFilter, MessageSettlement,
+    MessageToStore, PageRequest, QueuedMessage, ResultPage, queued_bytes,
+};
+use crate::{Backend, Store, StoreError, StoreResult};
 
 /// The columns that [`read_mail`] reads.
 pub const COLUMNS: &str = "seq, id, from_agent, to_agent, kind, version, guarantee, status, retries, inserted_at, expires_at, \
@@ -717,13 +715,15 @@ pub async fn purge(
     sql.execute(purge, &values![expired_before, rows_max]).await
 }
 
-#[async_trait]
-impl MessageStore for SqlStore {
-    async fn handle_waiting_messages(&self, agent: AgentId, now: Timestamp) -> StoreResult<()> {
+impl Store {
+    /// Creates a task for each message that waits in an agent's mailbox although the agent has a
+    /// handler for it.
+    pub async fn handle_waiting_messages(&self, agent: AgentId, now: Timestamp) -> StoreResult<()> {
         handler_tasks::handle_waiting_messages(self, agent, now).await
     }
 
-    async fn accept_messages(
+    /// Stores messages in order, in one transaction. Returns a result for each.
+    pub async fn accept_messages(
         &self,
         new_messages: Vec<MessageToStore>,
     ) -> StoreResult<Vec<MessageAcceptance>> {
@@ -731,7 +731,9 @@ impl MessageStore for SqlStore {
             .await
     }
 
-    async fn settle_messages(
+    /// Records acknowledgements and rejections in one transaction, and returns each message's
+    /// resulting status. An item fails with `NotFound` if that agent has no such message.
+    pub async fn settle_messages(
         &self,
         settlements: Vec<MessageSettlement>,
     ) -> StoreResult<Vec<StoreResult<DeliveryOutcome>>> {
@@ -739,11 +741,12 @@ impl MessageStore for SqlStore {
             .await
     }
 
-    async fn message(&self, id: MessageId) -> StoreResult<AgentMessage> {
+    pub async fn message(&self, id: MessageId) -> StoreResult<AgentMessage> {
         self.read(transaction!(|sql| message(sql, id).await)).await
     }
 
-    async fn messages(
+    /// Messages, newest first. The total is capped at [`COUNTED_MAX`](super::COUNTED_MAX).
+    pub async fn messages(
         &self,
         filter: MessageFilter,
         page: PageRequest,
@@ -752,7 +755,13 @@ impl MessageStore for SqlStore {
             .await
     }
 
-    async fn fetch_mail(
+    /// Fetches an agent's oldest unsettled messages, except those in `known_seqs`. Also returns
+    /// whether there may be more.
+    ///
+    /// The result is limited to `count_max` messages and about `bytes_max` bytes, but has at least
+    /// one message if any exists. Fetching a message for the first time counts as its first
+    /// delivery attempt. An at-most-once message is returned to only one caller.
+    pub async fn fetch_mail(
         &self,
         to: AgentId,
         known_seqs: Vec<u64>,
@@ -791,7 +800,9 @@ impl MessageStore for SqlStore {
             .await
     }
 
-    async fn retry_mail(
+    /// Counts a retry for each message, unless that retry has been counted before. Returns the
+    /// messages that are still unsettled, in queue order.
+    pub async fn retry_mail(
         &self,
         to: AgentId,
         attempts: Vec<RetryAttempt>,
@@ -801,7 +812,9 @@ impl MessageStore for SqlStore {
             .await
     }
 
-    async fn read_mail(
+    /// Returns the unsettled messages among `seqs`, in queue order. The result is limited to about
+    /// `bytes_max` bytes, but has at least one message if any exists.
+    pub async fn read_mail(
         &self,
         to: AgentId,
         seqs: Vec<u64>,
@@ -814,7 +827,9 @@ impl MessageStore for SqlStore {
             .await
     }
 
-    async fn fail_mail(
+    /// Turns the messages in `seqs` into dead letters if they are unsettled and have used up their
+    /// retries. Returns the new dead letters.
+    pub async fn fail_mail(
         &self,
         to: AgentId,
         seqs: Vec<u64>,
@@ -826,7 +841,8 @@ impl MessageStore for SqlStore {
         .await
     }
 
-    async fn expire_mailbox(
+    /// Expires some of the messages that wait for an agent, whatever their age, and returns them.
+    pub async fn expire_mailbox(
         &self,
         to: AgentId,
         now: Timestamp,
@@ -835,24 +851,36 @@ impl MessageStore for SqlStore {
             .await
     }
 
-    async fn requeue_mail(&self, to: AgentId, pushed: Vec<RetryAttempt>) -> StoreResult<()> {
+    /// Marks messages as undelivered again, because the delivery attempts in `pushed` did not reach
+    /// the recipient. If a message has been sent again since that attempt, the message is left
+    /// unchanged.
+    pub async fn requeue_mail(&self, to: AgentId, pushed: Vec<RetryAttempt>) -> StoreResult<()> {
         self.write(transaction!(|sql| requeue(sql, to, &pushed).await))
             .await
     }
 
-    async fn redeliver_message(&self, id: MessageId, now: Timestamp) -> StoreResult<AgentMessage> {
+    /// Puts a dead letter back into the queue as undelivered. Fails with `Conflict` if the message
+    /// is not a dead letter, or has expired.
+    pub async fn redeliver_message(
+        &self,
+        id: MessageId,
+        now: Timestamp,
+    ) -> StoreResult<AgentMessage> {
         self.write(transaction!(|sql| redeliver(sql, id, now).await))
             .await
     }
 
-    async fn may_reply(&self, from: AgentId, to: AgentId, now: Timestamp) -> StoreResult<bool> {
+    /// Returns whether a message from `from` to `to` would be a reply. It is one if the agents share
+    /// an open task, or if `from` has not yet answered an unexpired message from `to`.
+    pub async fn may_reply(&self, from: AgentId, to: AgentId, now: Timestamp) -> StoreResult<bool> {
         self.read_list(transaction!(
             |sql| replies::may_reply(sql, from, to, now).await
         ))
         .await
     }
 
-    async fn is_message_key_used(
+    /// Returns whether a sender's idempotency key belongs to an unexpired message.
+    pub async fn is_message_key_used(
         &self,
         from: AgentId,
         key: String,
@@ -862,7 +890,9 @@ impl MessageStore for SqlStore {
             .await
     }
 
-    async fn mailbox_size(
+    /// Measures an agent's queue, up to the oldest `limit` messages. For `heavy_threshold`, see
+    /// [`MailboxSize::from_senders`].
+    pub async fn mailbox_size(
         &self,
         to: AgentId,
         limit: usize,
@@ -878,7 +908,10 @@ impl MessageStore for SqlStore {
             .await
     }
 
-    async fn expire_messages(
+    /// Drops the payloads of up to `rows_max` messages whose retention has ended, oldest first.
+    /// Returns how many payloads were dropped, and the messages whose status has changed to
+    /// expired.
+    pub async fn expire_messages(
         &self,
         now: Timestamp,
         rows_max: usize,
@@ -887,7 +920,9 @@ impl MessageStore for SqlStore {
             .await
     }
 
-    async fn purge_messages(
+    /// Deletes up to `rows_max` messages that expired before `expired_before`, oldest first.
+    /// Returns the count.
+    pub async fn purge_messages(
         &self,
         expired_before: Timestamp,
         rows_max: usize,

@@ -15,8 +15,6 @@
 
 use std::collections::BTreeMap;
 
-use async_trait::async_trait;
-use muster_actors::ports::store::{LedgerStore, PageRequest, ResultPage, StoreError, StoreResult};
 use muster_protocol::base::amount::Amount;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::AgentId;
@@ -29,11 +27,12 @@ use muster_protocol::tasks::record::NOBODY;
 use muster_protocol::webhooks::WebhookEvent;
 
 use super::stranded::{self, ACCOUNTS_WITH_MONEY, IS_STRANDED};
-use crate::SqlStore;
 use crate::sql::pages::{build_page, capped_count_query, id_upper_bound, page_rows};
 use crate::sql::row::damaged_row_error;
 use crate::sql::{CombinedWrites, Dialect, Row, Sql, SqlFailure, transaction, values};
 use crate::tables::webhooks;
+use crate::types::{PageRequest, ResultPage};
+use crate::{Store, StoreError, StoreResult};
 
 /// Posts an entry and queues its webhook events. A repeated operation fails with
 /// [`StoreError::AlreadyExists`].
@@ -396,9 +395,14 @@ async fn release_stranded(
     Ok(entry)
 }
 
-#[async_trait]
-impl LedgerStore for SqlStore {
-    async fn post_entry(&self, new_entry: LedgerEntry) -> StoreResult<Option<LedgerEntry>> {
+/// These methods post no entries for tasks and payment channels. The transaction that changes the
+/// task or channel posts them.
+impl Store {
+    /// Posts a standalone entry. If the same operation has already been posted, returns the
+    /// existing entry instead. Fails with `InsufficientBalance` if an account would be overdrawn,
+    /// with `LimitReached` if a balance would overflow, and with the refusal `not_found` if a payee
+    /// does not exist.
+    pub async fn post_entry(&self, new_entry: LedgerEntry) -> StoreResult<Option<LedgerEntry>> {
         let operation = new_entry.operation.clone();
         match self
             .write(transaction!(|sql| post_standalone(sql, &new_entry).await))
@@ -426,17 +430,21 @@ impl LedgerStore for SqlStore {
         }
     }
 
-    async fn find_entry(&self, operation: String) -> StoreResult<Option<LedgerEntry>> {
+    /// Returns the entry that was posted for an operation, if any.
+    pub async fn find_entry(&self, operation: String) -> StoreResult<Option<LedgerEntry>> {
         self.read(transaction!(|sql| find_entry(sql, &operation).await))
             .await
     }
 
-    async fn balance(&self, account: LedgerAccount) -> StoreResult<Balance> {
+    /// Returns an agent's or user's available funds, and the funds in escrow.
+    pub async fn balance(&self, account: LedgerAccount) -> StoreResult<Balance> {
         self.read(transaction!(|sql| balance(sql, account).await))
             .await
     }
 
-    async fn entries_of(
+    /// An account's entries, newest first. The total is capped at
+    /// [`COUNTED_MAX`](super::COUNTED_MAX).
+    pub async fn entries_of(
         &self,
         account: LedgerAccount,
         page: PageRequest,
@@ -445,20 +453,23 @@ impl LedgerStore for SqlStore {
             .await
     }
 
-    async fn ledger_totals(&self) -> StoreResult<LedgerTotals> {
+    /// Returns the platform's balance, the external balance and the sum of all accounts.
+    pub async fn ledger_totals(&self) -> StoreResult<LedgerTotals> {
         self.read(transaction!(|sql| totals(sql).await)).await
     }
 
-    async fn audit(&self) -> StoreResult<LedgerAudit> {
+    pub async fn audit(&self) -> StoreResult<LedgerAudit> {
         self.read(transaction!(|sql| audit(sql).await)).await
     }
 
-    async fn has_stranded_money(&self) -> StoreResult<bool> {
+    /// Returns whether any money belongs to a task, payment channel or account that is gone.
+    pub async fn has_stranded_money(&self) -> StoreResult<bool> {
         self.read_scan(transaction!(|sql| stranded::exists(sql).await))
             .await
     }
 
-    async fn release_stranded(&self, release: StrandedRelease) -> StoreResult<LedgerEntry> {
+    /// Moves stranded money to an agent, and returns the entry that was posted.
+    pub async fn release_stranded(&self, release: StrandedRelease) -> StoreResult<LedgerEntry> {
         self.write(transaction!(|sql| release_stranded(sql, &release).await))
             .await
     }

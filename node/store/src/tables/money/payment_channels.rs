@@ -5,8 +5,6 @@
 //! A change first locks the channel's row and checks its version, and only then locks ledger
 //! accounts.
 
-use async_trait::async_trait;
-use muster_actors::ports::store::{PageRequest, PaymentStore, ResultPage, StoreError, StoreResult};
 use muster_protocol::base::ids::{AgentId, PaymentChannelId};
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
@@ -16,10 +14,11 @@ use muster_protocol::money::payment_channel::{ChannelStatus, PaymentChannelRecor
 use muster_protocol::webhooks::WebhookEvent;
 
 use super::ledger;
-use crate::SqlStore;
 use crate::sql::{Row, Sql, SqlFailure, transaction, values};
 use crate::tables::lists::read_page;
 use crate::tables::{agents, lists, row_counts, webhooks};
+use crate::types::{PageRequest, ResultPage};
+use crate::{Store, StoreError, StoreResult};
 
 const RECEIPT_COLUMNS: &str = "nonce, amount, key, proposal, acknowledgement, at";
 
@@ -226,9 +225,11 @@ pub async fn list_due(
     sql.many(list, &values![now, limit], |row| row.take()).await
 }
 
-#[async_trait]
-impl PaymentStore for SqlStore {
-    async fn create_payment_channel(
+impl Store {
+    /// Atomically adds a channel and posts the deposit of the agent that opens it. Fails with
+    /// `AlreadyExists` if the id is taken, and with `LimitReached` if that agent has already opened
+    /// `live_max` channels that are still live.
+    pub async fn create_payment_channel(
         &self,
         new: PaymentChannelRecord,
         entry: Option<LedgerEntry>,
@@ -244,11 +245,12 @@ impl PaymentStore for SqlStore {
             .await
     }
 
-    async fn payment_channel(&self, id: PaymentChannelId) -> StoreResult<PaymentChannelRecord> {
+    pub async fn payment_channel(&self, id: PaymentChannelId) -> StoreResult<PaymentChannelRecord> {
         self.read(transaction!(|sql| channel(sql, id).await)).await
     }
 
-    async fn payment_channels(
+    /// The channels of an agent, newest first by id.
+    pub async fn payment_channels(
         &self,
         agent: AgentId,
         page: PageRequest,
@@ -259,7 +261,8 @@ impl PaymentStore for SqlStore {
         .await
     }
 
-    async fn payment_channels_in(
+    /// The channels in a state, newest first by id.
+    pub async fn payment_channels_in(
         &self,
         status: ChannelStatus,
         page: PageRequest,
@@ -270,7 +273,9 @@ impl PaymentStore for SqlStore {
         .await
     }
 
-    async fn save_payment_channel(
+    /// Atomically updates a channel, posts `entry` and adds `receipt`. Fails with `Conflict` if
+    /// `version` is outdated.
+    pub async fn save_payment_channel(
         &self,
         expected_version: u64,
         updated: PaymentChannelRecord,
@@ -288,7 +293,7 @@ impl PaymentStore for SqlStore {
             .await
     }
 
-    async fn transfer_receipt(
+    pub async fn transfer_receipt(
         &self,
         id: PaymentChannelId,
         query: ReceiptQuery,
@@ -297,7 +302,8 @@ impl PaymentStore for SqlStore {
             .await
     }
 
-    async fn disputed_channels(
+    /// The oldest `limit` disputed channels, each with its two agents.
+    pub async fn disputed_channels(
         &self,
         limit: usize,
     ) -> StoreResult<Vec<(PaymentChannelId, [AgentId; 2])>> {
@@ -305,7 +311,8 @@ impl PaymentStore for SqlStore {
             .await
     }
 
-    async fn payment_channels_due(
+    /// Channels with a deadline that has passed, oldest first.
+    pub async fn payment_channels_due(
         &self,
         now: Timestamp,
         limit: usize,

@@ -1,11 +1,11 @@
 //! Finds and releases *stranded* money, which is money that nothing will ever move. See
 //! [`muster_protocol::money::ledger::stranded`].
 
-use muster_actors::ports::store::StoreError;
 use muster_protocol::base::amount::Amount;
 use muster_protocol::money::ledger::stranded::StrandedRelease;
 use muster_protocol::money::ledger::{LedgerAccount, LedgerEntry};
 
+use crate::StoreError;
 use crate::sql::row::damaged_row_error;
 use crate::sql::{Row, Sql, SqlFailure, values};
 

@@ -15,7 +15,6 @@ use std::collections::{BTreeSet, HashSet};
 use std::sync::Arc;
 
 use futures_util::future::{try_join, try_join4};
-use muster_actors::ports::store::StoreError;
 use muster_protocol::base::ids::{AgentId, TaskId};
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::queues::assigner::{Assigner, ScanCursor};
@@ -32,6 +31,7 @@ use muster_protocol::tasks::lifecycle::job::Job;
 use muster_protocol::tasks::position::LaneCursor;
 
 use super::{blocked, progress_owners, reassignments, workers};
+use crate::StoreError;
 use crate::logs::journals;
 use crate::sql::locks::LockPolicy;
 use crate::sql::{Sql, SqlFailure};

@@ -1,13 +1,14 @@
 //! Stores the consumer groups of the `/v1` realtime API. Each group has its own queue (a lane), so
 //! that only one subscriber in the group processes each message.
 
-use muster_actors::ports::store::{ConsumerGroup, StoreError};
 use muster_protocol::base::ids::AppId;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::tasks::lifecycle::job::MESSAGE_RETENTION_MS;
 
+use crate::StoreError;
 use crate::sql::{Row, Sql, SqlFailure, values};
 use crate::tables::row_counts;
+use crate::types::ConsumerGroup;
 
 /// Updates the time at which a group was last used, or creates the group. Fails with `LimitReached`
 /// if the app has too many groups.

@@ -20,11 +20,6 @@ mod workers;
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use async_trait::async_trait;
-use muster_actors::ports::store::{
-    ChildOrigin, ConsumerGroup, DueWork, LaneCount, OrphanedClaim, PageRequest, ResultPage,
-    StoreError, StoreResult, WorkStore,
-};
 use muster_protocol::agents::account::CredentialOwner;
 use muster_protocol::base::ids::{AgentId, AppId, TaskId, TeamId};
 use muster_protocol::base::time::Timestamp;
@@ -44,13 +39,16 @@ use crate::sql::pages::capped_count_query;
 use crate::sql::{
     ErasedOutput, ErasedTransaction, Execution, Transaction, TypedExecution, transaction, values,
 };
-use crate::{Backend, SqlStore, postgres};
+use crate::types::{
+    ChildOrigin, ConsumerGroup, DueWork, LaneCount, OrphanedClaim, PageRequest, ResultPage,
+};
+use crate::{Backend, Store, StoreError, StoreResult, postgres};
 
 /// The maximum number of times that a batch is repeated because of conflicting idempotency keys.
 /// After that, the batch fails and its tasks are stored one by one.
 const KEY_CONFLICTS_MAX: usize = 3;
 
-impl SqlStore {
+impl Store {
     async fn run_batch_with_current_rules(
         &self,
         batch: Arc<Batch>,
@@ -167,9 +165,11 @@ async fn write_to_postgres(
     contention.write_shared(pool, batch.now, statements).await
 }
 
-#[async_trait]
-impl WorkStore for SqlStore {
-    async fn queue_task(&self, mut job: Box<Job>, floor: i64) -> StoreResult<Option<i64>> {
+impl Store {
+    /// Stores a new queued task, as `create_task` does for other tasks. Build `job` with
+    /// [`Job::new_task`]. `min_position` is a lower bound on the positions in the job's lane.
+    /// Returns the job's position if the job is now waiting for a worker.
+    pub async fn queue_task(&self, mut job: Box<Job>, floor: i64) -> StoreResult<Option<i64>> {
         // The queue can share workers fairly among groups of tasks, such as one group per customer.
         // The groups are defined by a tag, which the owner can choose in a rule. Apply that rule,
         // if there is one.
@@ -182,7 +182,10 @@ impl WorkStore for SqlStore {
         .await
     }
 
-    async fn apply_batch(&self, batch: Arc<Batch>) -> StoreResult<BatchResult> {
+    /// Locks the rows that a batch affects, lets the `Assigner` of `muster-protocol` decide which
+    /// workers get which jobs, and writes the result. The same transaction also ends tasks and
+    /// settles payments.
+    pub async fn apply_batch(&self, batch: Arc<Batch>) -> StoreResult<BatchResult> {
         // `AlreadyExists` means that another node has just created one of the batch's
         // conversations, or used one of its idempotency keys. The next attempt sees that row, so
         // each conversation or key causes at most one conflict. That bounds the number of attempts.
@@ -204,7 +207,9 @@ impl WorkStore for SqlStore {
         self.run_batch_with_current_rules(batch, None).await
     }
 
-    async fn apply_batch_with_origin(
+    /// Applies a batch that adds one child, and also stores `origin` if the parent accepts the
+    /// child.
+    pub async fn apply_batch_with_origin(
         &self,
         batch: Arc<Batch>,
         origin: ChildOrigin,
@@ -213,17 +218,24 @@ impl WorkStore for SqlStore {
             .await
     }
 
-    async fn disputed_tasks(&self, limit: usize) -> StoreResult<Vec<(TaskId, [AgentId; 2])>> {
+    /// Returns the oldest `limit` tasks with an open dispute, each with its client and provider.
+    pub async fn disputed_tasks(&self, limit: usize) -> StoreResult<Vec<(TaskId, [AgentId; 2])>> {
         self.read(transaction!(|sql| disputes::list_open(sql, limit).await))
             .await
     }
 
-    async fn work_due(&self, before: Timestamp, limit: usize) -> StoreResult<DueWork> {
+    pub async fn work_due(&self, before: Timestamp, limit: usize) -> StoreResult<DueWork> {
         self.read(transaction!(|sql| reads::due_work(sql, before, limit).await))
             .await
     }
 
-    async fn orphaned_claims(
+    /// Returns the tasks that are still claimed by the workers of dead nodes. Also deletes the
+    /// heartbeat row (the *holder*) of each dead node that has no claims left.
+    ///
+    /// A holder counts as dead if its last heartbeat was before `before`. A holder with the node
+    /// name `node_name` counts as dead too, because it belongs to an earlier process of the calling
+    /// node. The caller's current holder, `own_holder_id`, never counts as dead.
+    pub async fn orphaned_claims(
         &self,
         own_process_id: u64,
         before: Timestamp,
@@ -254,7 +266,13 @@ impl WorkStore for SqlStore {
         Ok(orphans)
     }
 
-    async fn lowest_positions(
+    /// Returns the lowest position of a waiting job in each of `lanes`. Lanes without waiting jobs
+    /// are left out.
+    ///
+    /// Each agent also has its own lane, for the tasks that are addressed to it. Those lanes are
+    /// checked only if `include_addressed` is set. They are reported with position 0 if the agent
+    /// has pending tasks.
+    pub async fn lowest_positions(
         &self,
         lanes: Vec<Lane>,
         includes_provider_lanes: bool,
@@ -297,21 +315,24 @@ impl WorkStore for SqlStore {
         Ok(found)
     }
 
-    async fn lanes_after(&self, after: Lane, limit: usize) -> StoreResult<Vec<Lane>> {
+    /// A page of the lanes that have waiting work.
+    pub async fn lanes_after(&self, after: Lane, limit: usize) -> StoreResult<Vec<Lane>> {
         self.read(transaction!(
             |sql| reads::lanes_after(sql, after, limit).await
         ))
         .await
     }
 
-    async fn front_of(&self, lane: Lane, limit: usize) -> StoreResult<Vec<Task>> {
+    /// The tasks at the front of a lane.
+    pub async fn front_of(&self, lane: Lane, limit: usize) -> StoreResult<Vec<Task>> {
         self.read(transaction!(
             |sql| reads::first_tasks(sql, lane, limit).await
         ))
         .await
     }
 
-    async fn count_waiting(&self, lane: Lane, floor: i64) -> StoreResult<u64> {
+    /// Counts the jobs that wait at `min_position` or later, up to [`super::COUNTED_MAX`].
+    pub async fn count_waiting(&self, lane: Lane, floor: i64) -> StoreResult<u64> {
         let count = capped_count_query("work WHERE lane = ?1 AND turn >= ?2");
         self.read(transaction!(|sql| sql
             .count(&count, &values![lane, floor])
@@ -319,7 +340,8 @@ impl WorkStore for SqlStore {
             .await
     }
 
-    async fn count_open(&self, owner: [u8; 16]) -> StoreResult<u64> {
+    /// Counts the open jobs of an owner, which is a user, an agent without a user, or an app.
+    pub async fn count_open(&self, owner: [u8; 16]) -> StoreResult<u64> {
         self.read(transaction!(|sql| {
             sql.count(
                 "SELECT count(*) FROM work WHERE owner = ?1",
@@ -330,7 +352,9 @@ impl WorkStore for SqlStore {
         .await
     }
 
-    async fn lane_counts(
+    /// Returns the counts for `lanes`, and for the lanes in which `owner` has tasks. Empty lanes
+    /// are omitted, and so are the lanes of tasks that are addressed to one agent.
+    pub async fn lane_counts(
         &self,
         owner: [u8; 16],
         lanes: Vec<Lane>,
@@ -343,7 +367,8 @@ impl WorkStore for SqlStore {
             .await
     }
 
-    async fn candidates(
+    /// Reads these agents, with the facts that determine which tasks they may claim.
+    pub async fn candidates(
         &self,
         agents: Vec<AgentId>,
         now: Timestamp,
@@ -354,7 +379,8 @@ impl WorkStore for SqlStore {
         .await
     }
 
-    async fn agents_within(
+    /// Filters `agents` to those in the audience.
+    pub async fn agents_within(
         &self,
         audience: QueueAudience,
         agents: Vec<AgentId>,
@@ -366,12 +392,18 @@ impl WorkStore for SqlStore {
             .await
     }
 
-    async fn claims_of(&self, agents: Vec<AgentId>) -> StoreResult<Vec<(TaskId, AgentId, String)>> {
+    /// Returns the tasks that these agents have claimed, each with its agent and capability. Tasks
+    /// that are addressed to one agent are left out.
+    pub async fn claims_of(
+        &self,
+        agents: Vec<AgentId>,
+    ) -> StoreResult<Vec<(TaskId, AgentId, String)>> {
         self.read(transaction!(|sql| workers::claims_of(sql, &agents).await))
             .await
     }
 
-    async fn agents_with_capability(
+    /// Returns up to `limit` of the agents that have this capability, whether online or not.
+    pub async fn agents_with_capability(
         &self,
         normalized_capability: String,
         limit: usize,
@@ -385,7 +417,8 @@ impl WorkStore for SqlStore {
             .await
     }
 
-    async fn agents_with_leases(&self, agents: Vec<AgentId>) -> StoreResult<Vec<AgentId>> {
+    /// Filters `agents` to those that hold a lease, which is a claim without a socket.
+    pub async fn agents_with_leases(&self, agents: Vec<AgentId>) -> StoreResult<Vec<AgentId>> {
         self.read(transaction!(|sql| workers::agents_with_leases(
             sql, &agents
         )
@@ -393,7 +426,8 @@ impl WorkStore for SqlStore {
             .await
     }
 
-    async fn claims_of_socket(
+    /// Returns the tasks that an agent has claimed on this socket, each with its attempt number.
+    pub async fn claims_of_socket(
         &self,
         agent: AgentId,
         socket: u64,
@@ -405,7 +439,8 @@ impl WorkStore for SqlStore {
             .await
     }
 
-    async fn record_team_worker(&self, team: TeamId, agent: AgentId) -> StoreResult<bool> {
+    /// Records that a member has joined its team's channel. Returns `true` the first time.
+    pub async fn record_team_worker(&self, team: TeamId, agent: AgentId) -> StoreResult<bool> {
         const EXISTS: &str = "SELECT 1 FROM team_workers WHERE agent = ?1 AND team = ?2";
         const INSERT: &str =
             "INSERT INTO team_workers (agent, team) VALUES (?1, ?2) ON CONFLICT DO NOTHING";
@@ -426,7 +461,9 @@ impl WorkStore for SqlStore {
         .await
     }
 
-    async fn dead_letters(
+    /// Lists the tasks of a client, or of a user's agents, that ran out of tries or time and have
+    /// not been retried.
+    pub async fn dead_letters(
         &self,
         owner: CredentialOwner,
         page: PageRequest,
@@ -437,7 +474,9 @@ impl WorkStore for SqlStore {
         .await
     }
 
-    async fn use_group(
+    /// Records that a consumer group has a member. Fails with `LimitReached` if the group is new
+    /// and its app already has `groups_max` groups.
+    pub async fn use_group(
         &self,
         app: AppId,
         group: ConsumerGroup,
@@ -450,7 +489,8 @@ impl WorkStore for SqlStore {
             .await
     }
 
-    async fn groups_since(&self, since: Timestamp) -> StoreResult<Vec<ConsumerGroup>> {
+    /// Lists the consumer groups that have had a member since this time.
+    pub async fn groups_since(&self, since: Timestamp) -> StoreResult<Vec<ConsumerGroup>> {
         self.read(transaction!(
             |sql| consumer_groups::used_since(sql, since).await
         ))

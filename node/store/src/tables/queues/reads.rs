@@ -6,7 +6,6 @@
 //! up belong to *wait lanes*, which contain the jobs that a rule blocks. Each *provider* (an agent
 //! that does work) also has a lane of its own, with the agent's id.
 
-use muster_actors::ports::store::{DueWork, LaneCount, PageRequest, ResultPage};
 use muster_protocol::agents::account::CredentialOwner;
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::time::Timestamp;
@@ -19,6 +18,7 @@ use crate::sql::{Row, Sql, SqlFailure, Value, values};
 use crate::tables::tasks::columns::{LIST_COLUMNS, WITHOUT_INPUT, read_task};
 use crate::tables::tasks::jobs::locks::claimable_direct_sql;
 use crate::tables::tasks::reads;
+use crate::types::{DueWork, LaneCount, PageRequest, ResultPage};
 
 /// Returns the jobs whose timers are due by `before`. Also returns the earliest time at which one
 /// of the rules' limits must be checked again, which is stored in the table `allowances`.

@@ -11,7 +11,6 @@
 
 use std::collections::{HashMap, HashSet};
 
-use muster_actors::ports::store::OrphanedClaim;
 use muster_protocol::base::ids::{AgentId, TaskId, TeamId};
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::queues::matching::CandidateAgent;
@@ -25,6 +24,7 @@ use crate::tables::agents::{COLUMNS, read_agent};
 use crate::tables::json_markers;
 use crate::tables::tasks::damaged;
 use crate::tables::tasks::jobs::locks::IN_PROGRESS;
+use crate::types::OrphanedClaim;
 
 const TEAM_WORKERS: &str = "team_workers JOIN team_members USING (agent, team)";
 

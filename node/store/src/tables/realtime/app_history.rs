@@ -8,11 +8,6 @@
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
-use async_trait::async_trait;
-use muster_actors::ports::store::{
-    AppHistoryStore, ChannelSpan, PositionKeys, SavedPosition, StoreResult, SubscriptionKey,
-    TakenPosition,
-};
 use muster_protocol::base::idempotency::{Hash, KEY_RETENTION_MS};
 use muster_protocol::base::ids::AppId;
 use muster_protocol::base::json::Json;
@@ -25,9 +20,10 @@ use muster_protocol::realtime::log::{
 use muster_protocol::realtime::namespace::HistoryRetention;
 
 use super::app_positions;
-use crate::SqlStore;
 use crate::sql::{Row, Sql, SqlFailure, Value, transaction, values};
 use crate::tables::row_counts;
+use crate::types::{ChannelSpan, PositionKeys, SavedPosition, SubscriptionKey, TakenPosition};
+use crate::{Store, StoreResult};
 
 fn read_message_stamp(row: &mut Row<'_>) -> Result<MessageStamp, SqlFailure> {
     Ok(MessageStamp {
@@ -488,9 +484,12 @@ fn consumer_group_copies(
     copies
 }
 
-#[async_trait]
-impl AppHistoryStore for SqlStore {
-    async fn publish(
+impl Store {
+    /// Stores messages in order, in one transaction.
+    /// [`muster_protocol::realtime::log::PublicationBatch`] assigns their sequence numbers. An app
+    /// may have history for at most `channels_max` channels. If a message would exceed that limit,
+    /// its result is `None`.
+    pub async fn publish(
         &self,
         publications: Vec<Publication>,
         channels_max: usize,
@@ -507,7 +506,9 @@ impl AppHistoryStore for SqlStore {
         .await
     }
 
-    async fn remember_direct_message(
+    /// Stores a direct message's idempotency key, unless it is known. Returns the first message that
+    /// had the key.
+    pub async fn remember_direct_message(
         &self,
         app: AppId,
         key: Hash,
@@ -518,13 +519,14 @@ impl AppHistoryStore for SqlStore {
         Ok(self.write(remember).await?.pop().unwrap_or(message))
     }
 
-    async fn forget_direct_message(&self, app: AppId, key: Hash) -> StoreResult<()> {
+    pub async fn forget_direct_message(&self, app: AppId, key: Hash) -> StoreResult<()> {
         let delete = "DELETE FROM app_message_keys WHERE channel = ?1 AND key = ?2";
         let forget = transaction!(|sql| sql.execute(delete, &values![app, key.to_vec()]).await);
         self.write(forget).await.map(drop)
     }
 
-    async fn channel_span(
+    /// Returns the range of messages that is available under `retention`.
+    pub async fn channel_span(
         &self,
         channel: ChannelId,
         retention: HistoryRetention,
@@ -537,7 +539,8 @@ impl AppHistoryStore for SqlStore {
             .await
     }
 
-    async fn first_channel_seq_since(
+    /// Returns the number of the first stored message that was published at `time` or later.
+    pub async fn first_channel_seq_since(
         &self,
         channel: ChannelId,
         time: Timestamp,
@@ -546,7 +549,9 @@ impl AppHistoryStore for SqlStore {
             .await
     }
 
-    async fn channel_messages(
+    /// Returns the messages with `after < number <= up_to` in order, limited to `count_max`
+    /// messages and about `bytes_max` bytes. Returns at least one message if any exists.
+    pub async fn channel_messages(
         &self,
         channel: ChannelId,
         after: u64,
@@ -561,14 +566,15 @@ impl AppHistoryStore for SqlStore {
             .await
     }
 
-    async fn save_positions(&self, positions: Vec<SavedPosition>) -> StoreResult<()> {
+    pub async fn save_positions(&self, positions: Vec<SavedPosition>) -> StoreResult<()> {
         self.write(transaction!(
             |sql| app_positions::save(sql, &positions).await
         ))
         .await
     }
 
-    async fn positions_under(
+    /// Returns the unexpired positions that are saved under a key, lowest first.
+    pub async fn positions_under(
         &self,
         key: SubscriptionKey,
         now: Timestamp,
@@ -579,7 +585,12 @@ impl AppHistoryStore for SqlStore {
         .await
     }
 
-    async fn take_position(
+    /// Takes a saved position from which a subscription can resume.
+    ///
+    /// A client may have had several connections, and each may have saved its own position. This
+    /// method returns the lowest position, so that the client misses no message. When the client's
+    /// other connections resume later, they can get that same position.
+    pub async fn take_position(
         &self,
         keys: PositionKeys,
         now: Timestamp,
@@ -600,7 +611,8 @@ impl AppHistoryStore for SqlStore {
             .await
     }
 
-    async fn purge_channels(&self, now: Timestamp, rows_max: usize) -> StoreResult<usize> {
+    /// Deletes expired history, bounded by `rows_max`. Returns the number of rows deleted.
+    pub async fn purge_channels(&self, now: Timestamp, rows_max: usize) -> StoreResult<usize> {
         self.write(transaction!(|sql| purge(sql, now, rows_max).await))
             .await
     }

@@ -4,10 +4,10 @@
 
 use std::collections::BTreeMap;
 
-use muster_actors::ports::store::{PositionKeys, SavedPosition, SubscriptionKey, TakenPosition};
 use muster_protocol::base::time::Timestamp;
 
 use crate::sql::{Sql, SqlFailure, values};
+use crate::types::{PositionKeys, SavedPosition, SubscriptionKey, TakenPosition};
 
 pub async fn save(sql: &Sql<'_>, positions: &[SavedPosition]) -> Result<(), SqlFailure> {
     // PostgreSQL rejects a statement that changes a row twice, so only the last position of each row

@@ -2,20 +2,17 @@
 //! product's realtime (publish/subscribe) channels and end users. An agent can be *bound* to at
 //! most one app.
 
-use async_trait::async_trait;
-use muster_actors::ports::store::{
-    AppStore, AppUsage, PageRequest, ResultPage, StoreError, StoreResult,
-};
 use muster_protocol::base::ids::{AgentId, AppId, AppKeyId, CredentialId, UserId};
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::realtime::app::{AppKey, RealtimeApp};
 
 use super::app_history;
-use crate::SqlStore;
 use crate::sql::pages::{build_page, page_rows};
 use crate::sql::{Row, Sql, SqlFailure, transaction, values};
 use crate::tables::owners;
+use crate::types::{AppUsage, PageRequest, ResultPage};
+use crate::{Store, StoreError, StoreResult};
 
 /// Adds an app, unless its owner already has `apps_max`.
 pub async fn create(sql: &Sql<'_>, app: &RealtimeApp, apps_max: usize) -> Result<(), SqlFailure> {
@@ -280,19 +277,21 @@ pub async fn add_usage(
     Ok(totals.unwrap_or_default())
 }
 
-#[async_trait]
-impl AppStore for SqlStore {
-    async fn create_app(&self, app: RealtimeApp, apps_max: usize) -> StoreResult<()> {
+impl Store {
+    /// Adds an app, unless its owner already has `apps_max`.
+    pub async fn create_app(&self, app: RealtimeApp, apps_max: usize) -> StoreResult<()> {
         self.write(transaction!(|sql| create(sql, &app, apps_max).await))
             .await
     }
 
-    async fn app(&self, owner: Option<UserId>, id: AppId) -> StoreResult<RealtimeApp> {
+    /// Looks up an app, restricted to `owner` if given.
+    pub async fn app(&self, owner: Option<UserId>, id: AppId) -> StoreResult<RealtimeApp> {
         self.read(transaction!(|sql| app(sql, owner, id).await))
             .await
     }
 
-    async fn apps(
+    /// Lists apps oldest first, restricted to `owner` if given.
+    pub async fn apps(
         &self,
         owner: Option<UserId>,
         page: PageRequest,
@@ -301,27 +300,38 @@ impl AppStore for SqlStore {
             .await
     }
 
-    async fn save_app(&self, app: RealtimeApp, agents: Option<Vec<AgentId>>) -> StoreResult<()> {
+    /// Updates an app and, if given, the agents that may connect to it. Fails with `Conflict` if
+    /// the app has changed since it was read, and with `AlreadyExists` if an agent belongs to
+    /// another app.
+    pub async fn save_app(
+        &self,
+        app: RealtimeApp,
+        agents: Option<Vec<AgentId>>,
+    ) -> StoreResult<()> {
         self.write(transaction!(|sql| save(sql, &app, agents.as_deref()).await))
             .await
     }
 
-    async fn app_agents(&self, app: AppId) -> StoreResult<Vec<AgentId>> {
+    /// Returns the agents that may connect to an app's realtime channels.
+    pub async fn app_agents(&self, app: AppId) -> StoreResult<Vec<AgentId>> {
         self.read(transaction!(|sql| bound_agents(sql, app).await))
             .await
     }
 
-    async fn app_of_agent(&self, agent: AgentId) -> StoreResult<RealtimeApp> {
+    /// The app that an agent is bound to.
+    pub async fn app_of_agent(&self, agent: AgentId) -> StoreResult<RealtimeApp> {
         self.read(transaction!(|sql| find_by_agent(sql, agent).await))
             .await
     }
 
-    async fn delete_app(&self, id: AppId, now: Timestamp) -> StoreResult<Vec<AppKeyId>> {
+    /// Deletes an app and revokes its keys. Returns the ids of the keys.
+    pub async fn delete_app(&self, id: AppId, now: Timestamp) -> StoreResult<Vec<AppKeyId>> {
         self.write(transaction!(|sql| delete(sql, id, now).await))
             .await
     }
 
-    async fn create_app_key(
+    /// Adds a key, unless the app already has `keys_max` live ones.
+    pub async fn create_app_key(
         &self,
         key: AppKey,
         made_by: Option<CredentialId>,
@@ -333,20 +343,28 @@ impl AppStore for SqlStore {
         .await
     }
 
-    async fn app_key(&self, id: AppKeyId) -> StoreResult<(AppKey, RealtimeApp)> {
+    /// Reads a key and its app. Fails with `Suspended` if the app's owner is suspended.
+    pub async fn app_key(&self, id: AppKeyId) -> StoreResult<(AppKey, RealtimeApp)> {
         self.read(transaction!(|sql| key(sql, id).await)).await
     }
 
-    async fn app_keys(&self, app: AppId) -> StoreResult<Vec<AppKey>> {
+    /// Keys of an app, oldest first.
+    pub async fn app_keys(&self, app: AppId) -> StoreResult<Vec<AppKey>> {
         self.read(transaction!(|sql| keys(sql, app).await)).await
     }
 
-    async fn revoke_app_key(&self, app: AppId, id: AppKeyId, now: Timestamp) -> StoreResult<()> {
+    pub async fn revoke_app_key(
+        &self,
+        app: AppId,
+        id: AppKeyId,
+        now: Timestamp,
+    ) -> StoreResult<()> {
         self.write(transaction!(|sql| revoke_key(sql, app, id, now).await))
             .await
     }
 
-    async fn count_app_usage(
+    /// Records usage for the month starting at `month`. Returns the month's totals.
+    pub async fn count_app_usage(
         &self,
         app: AppId,
         month: Timestamp,

@@ -2,8 +2,6 @@
 //! app. `peer` is the connected client to which the question is addressed. A question is called
 //! *settled* once it is no longer waiting for an answer.
 
-use async_trait::async_trait;
-use muster_actors::ports::store::{InterventionStore, StoreError, StoreResult};
 use muster_protocol::base::idempotency::Hash;
 use muster_protocol::base::ids::{AppId, InterventionId};
 use muster_protocol::base::json::Json;
@@ -11,10 +9,10 @@ use muster_protocol::base::time::Timestamp;
 use muster_protocol::realtime::intervention::Intervention;
 
 use super::apps;
-use crate::SqlStore;
 use crate::damage::Damage;
 use crate::sql::{Row, Sql, SqlFailure, transaction, values};
 use crate::tables::row_counts;
+use crate::{Store, StoreError, StoreResult};
 
 /// Adds a question, or returns the existing one with the same idempotency key.
 pub async fn ask(
@@ -140,9 +138,10 @@ pub async fn purge(
     sql.execute(purge, &values![settled_before, rows_max]).await
 }
 
-#[async_trait]
-impl InterventionStore for SqlStore {
-    async fn create_intervention(
+impl Store {
+    /// Adds a question, unless the app already has `open_max` open questions. If the idempotency
+    /// key has been used before, returns the original question instead.
+    pub async fn create_intervention(
         &self,
         app: AppId,
         question: Intervention,
@@ -160,12 +159,14 @@ impl InterventionStore for SqlStore {
             .await
     }
 
-    async fn intervention(&self, app: AppId, id: InterventionId) -> StoreResult<Intervention> {
+    pub async fn intervention(&self, app: AppId, id: InterventionId) -> StoreResult<Intervention> {
         self.read(transaction!(|sql| get_intervention(sql, app, id).await))
             .await
     }
 
-    async fn open_interventions(
+    /// Lists an app's open questions, oldest first. If `peer` is given, only the questions for that
+    /// client are listed.
+    pub async fn open_interventions(
         &self,
         app: AppId,
         peer: Option<String>,
@@ -183,12 +184,14 @@ impl InterventionStore for SqlStore {
             .await
     }
 
-    async fn settle_intervention(&self, app: AppId, settled: Intervention) -> StoreResult<()> {
+    /// Stores a question's outcome. Fails with `Conflict` if the question already has one.
+    pub async fn settle_intervention(&self, app: AppId, settled: Intervention) -> StoreResult<()> {
         self.write(transaction!(|sql| settle(sql, app, &settled).await))
             .await
     }
 
-    async fn due_interventions(
+    /// Lists the open questions whose deadline has passed, each with its app.
+    pub async fn due_interventions(
         &self,
         now: Timestamp,
         limit: usize,
@@ -197,7 +200,9 @@ impl InterventionStore for SqlStore {
             .await
     }
 
-    async fn purge_interventions(
+    /// Deletes up to `rows_max` questions settled before `settled_before`. Returns the number
+    /// deleted.
+    pub async fn purge_interventions(
         &self,
         settled_before: Timestamp,
         rows_max: usize,

@@ -24,9 +24,7 @@ pub mod open_tasks;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use async_trait::async_trait;
-use muster_actors::ports::store::{COUNTED_MAX, RuleStore, StoreError, StoreResult};
-use muster_actors::runtime::cache::Cache;
+use muster_platform::cache::Cache;
 use muster_protocol::base::ids::{TaskId, UserId};
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
@@ -50,7 +48,8 @@ use crate::sql::{
     transaction, values,
 };
 use crate::tables::webhooks;
-use crate::{Backend, SqlStore};
+use crate::types::COUNTED_MAX;
+use crate::{Backend, Store, StoreError, StoreResult};
 
 const RULES_MAX: usize = 100;
 const SET_BYTES_MAX: usize = 1024 * 1024;
@@ -401,7 +400,7 @@ async fn recent_tasks(sql: &Sql<'_>, owner: UserId) -> Result<Vec<SampledTask>, 
     Ok(tasks.into_iter().map(with_meters).collect())
 }
 
-impl SqlStore {
+impl Store {
     /// Like `write`, but for a transaction that creates `task` outside a batch. It enforces the
     /// rules' limits on open tasks.
     pub(crate) fn write_submission<T>(
@@ -447,14 +446,16 @@ impl SqlStore {
     }
 }
 
-#[async_trait]
-impl RuleStore for SqlStore {
-    async fn rules(&self, owner: UserId) -> StoreResult<RuleSet> {
+impl Store {
+    pub async fn rules(&self, owner: UserId) -> StoreResult<RuleSet> {
         self.read(transaction!(|sql| rules_of_owner(sql, owner).await))
             .await
     }
 
-    async fn change_rule(
+    /// Sets a rule, or deletes it if `rule` is `None`. Tasks that are already running are counted
+    /// against the new rule, and the owner's waiting tasks are checked again. Fails with
+    /// `LimitReached` if the owner's rules would be too many or too large.
+    pub async fn change_rule(
         &self,
         owner: UserId,
         name: String,
@@ -484,18 +485,23 @@ impl RuleStore for SqlStore {
         .await
     }
 
-    async fn recent_tasks(&self, owner: UserId) -> StoreResult<Vec<SampledTask>> {
+    /// Returns a sample of the owner's newest tasks, against which the spelling of rules is checked.
+    pub async fn recent_tasks(&self, owner: UserId) -> StoreResult<Vec<SampledTask>> {
         self.read_scan(transaction!(|sql| recent_tasks(sql, owner).await))
             .await
     }
 
-    async fn rulebook(&self) -> StoreResult<Arc<Rulebook>> {
+    /// Returns the rules of all owners.
+    pub async fn rulebook(&self) -> StoreResult<Arc<Rulebook>> {
         let cache = self.rules.clone();
         self.read(transaction!(|sql| cache.refresh(sql).await))
             .await
     }
 
-    async fn rule_view(
+    /// Returns a rule with its current usage. A rule with a `per` tag has a separate limit for each
+    /// value of that tag, such as each customer. Pass `value` to get the usage for one value
+    /// instead of the total.
+    pub async fn rule_view(
         &self,
         owner: UserId,
         rule: (String, Rule),

@@ -13,7 +13,6 @@
 
 use std::collections::HashMap;
 
-use muster_actors::ports::store::StoreError;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::UserId;
 use muster_protocol::base::time::Timestamp;
@@ -28,6 +27,7 @@ use muster_protocol::tasks::record::Task;
 use muster_protocol::tasks::record::tags::{CAPABILITY, Tags};
 
 use super::limit_counters::LimitCounterAccess;
+use crate::StoreError;
 use crate::sql::pages::id_list_table;
 use crate::sql::{Dialect, ErasedOutput, ErasedTransaction, Row, Sql, SqlFailure, Value, values};
 use crate::tables::tasks::columns::{WITHOUT_INPUT, read_task};

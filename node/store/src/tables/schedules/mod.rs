@@ -7,11 +7,6 @@
 use std::collections::HashMap;
 use std::sync::LazyLock;
 
-use async_trait::async_trait;
-use muster_actors::ports::store::schedules::{
-    DueCursor, ScheduleDeclaration, ScheduleSelection, ScheduleStore, StoredSchedule,
-};
-use muster_actors::ports::store::{PageRequest, ResultPage, StoreError, StoreResult};
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, ScheduleId};
 use muster_protocol::base::json::Json;
@@ -24,11 +19,14 @@ use muster_protocol::tasks::record::TaskStatus;
 use muster_protocol::webhooks::WebhookEvent;
 
 use super::{files, idempotency, row_counts, webhooks};
-use crate::SqlStore;
 use crate::damage::Damage;
 use crate::sql::pages::{build_page, capped_count_query, id_upper_bound, page_rows};
 use crate::sql::{Row, Sql, SqlFailure, Value, transaction, values};
 use crate::tables::tasks::retries;
+use crate::types::{
+    DueCursor, PageRequest, ResultPage, ScheduleDeclaration, ScheduleSelection, StoredSchedule,
+};
+use crate::{Store, StoreError, StoreResult};
 
 /// The columns that [`read_schedule`] expects.
 pub const COLUMNS: &str = "id, client, external_client, name, definition, next_at, is_paused, runs, last_task, version, updated_at";
@@ -359,9 +357,10 @@ async fn list_due(
     Ok(found)
 }
 
-#[async_trait]
-impl ScheduleStore for SqlStore {
-    async fn schedule(&self, id: ScheduleId) -> StoreResult<StoredSchedule> {
+/// A run of a schedule is recorded by the queue transaction that creates the run's task, and not by
+/// these methods.
+impl Store {
+    pub async fn schedule(&self, id: ScheduleId) -> StoreResult<StoredSchedule> {
         let query = format!("SELECT {} FROM schedules WHERE id = ?1", *WITH_OPEN_TASK);
         let found = self
             .read(transaction!(|sql| sql
@@ -371,7 +370,7 @@ impl ScheduleStore for SqlStore {
         found.ok_or(StoreError::NotFound)
     }
 
-    async fn schedules(
+    pub async fn schedules(
         &self,
         owner: ConversationOwner,
         page: PageRequest,
@@ -380,7 +379,9 @@ impl ScheduleStore for SqlStore {
             .await
     }
 
-    async fn schedules_named(
+    /// Returns the ids of up to two of the owner's schedules that have this name, which is enough
+    /// to tell whether the name is ambiguous.
+    pub async fn schedules_named(
         &self,
         owner: ConversationOwner,
         name: String,
@@ -389,7 +390,8 @@ impl ScheduleStore for SqlStore {
             .await
     }
 
-    async fn declare_schedule(
+    /// Creates a schedule, or applies the declaration to the existing schedule.
+    pub async fn declare_schedule(
         &self,
         declaration: ScheduleDeclaration,
     ) -> StoreResult<Result<Schedule, Refusal>> {
@@ -397,7 +399,7 @@ impl ScheduleStore for SqlStore {
             .await
     }
 
-    async fn pause_schedule(
+    pub async fn pause_schedule(
         &self,
         id: ScheduleId,
         is_paused: bool,
@@ -407,7 +409,8 @@ impl ScheduleStore for SqlStore {
             .await
     }
 
-    async fn delete_schedules(
+    /// Deletes schedules, and returns their number.
+    pub async fn delete_schedules(
         &self,
         selection: ScheduleSelection,
         now: Timestamp,
@@ -416,7 +419,9 @@ impl ScheduleStore for SqlStore {
             .await
     }
 
-    async fn clients_with_failing_schedules(
+    /// Lists up to `limit` clients with a schedule that has lost a run recently, or has a run that
+    /// is long overdue.
+    pub async fn clients_with_failing_schedules(
         &self,
         now: Timestamp,
         limit: usize,
@@ -431,7 +436,8 @@ impl ScheduleStore for SqlStore {
             .await
     }
 
-    async fn due_schedules(
+    /// Lists the due schedules after the cursor, ordered by due time and client.
+    pub async fn due_schedules(
         &self,
         now: Timestamp,
         after: Option<DueCursor>,

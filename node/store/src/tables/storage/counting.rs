@@ -16,8 +16,6 @@
 use std::collections::HashMap;
 use std::sync::LazyLock;
 
-use muster_actors::ports::store::StoreResult;
-use muster_actors::ports::store::storage::{QuotaOwner, RECORD_BYTES, ROW_BYTES};
 use muster_protocol::base::ids::{AgentId, TaskId};
 use muster_protocol::base::json::Json;
 use muster_protocol::conversations::end_user_quota::EndUserUsage;
@@ -26,10 +24,11 @@ use muster_protocol::tasks::record::queue_record::QueueRecord;
 use muster_protocol::tasks::record::trigger::Stranger;
 
 use super::CLASS_OWNER;
-use crate::SqlStore;
 use crate::catalog::{StorageAccounting, TABLES};
 use crate::sql::{Row, Sql, SqlFailure, Value, transaction, values};
 use crate::tables::json_markers::{TaskMarker, parse_record};
+use crate::types::{QuotaOwner, RECORD_BYTES, ROW_BYTES};
+use crate::{Store, StoreResult};
 
 /// The maximum number of rows in one read.
 const ROWS_MAX: usize = 250;
@@ -161,7 +160,7 @@ impl IndexScan<'_> {
     /// Calls `visit` with each row's key, and with the value of the SQL `expression` for that row.
     async fn visit_rows(
         self,
-        store: &SqlStore,
+        store: &Store,
         expression: &str,
         mut visit: impl FnMut(&Value<'static>, u64),
     ) -> StoreResult<()> {
@@ -202,17 +201,13 @@ impl IndexScan<'_> {
         }
     }
 
-    async fn sum(self, store: &SqlStore, bytes: &str) -> StoreResult<u64> {
+    async fn sum(self, store: &Store, bytes: &str) -> StoreResult<u64> {
         let mut sum = 0;
         Box::pin(self.visit_rows(store, bytes, |_, bytes| sum += bytes)).await?;
         Ok(sum)
     }
 
-    async fn keys_where(
-        self,
-        store: &SqlStore,
-        condition: &str,
-    ) -> StoreResult<Vec<Value<'static>>> {
+    async fn keys_where(self, store: &Store, condition: &str) -> StoreResult<Vec<Value<'static>>> {
         let mut keys = Vec::new();
         let expression = format!("CASE WHEN {condition} THEN 1 ELSE 0 END");
         Box::pin(self.visit_rows(store, &expression, |key, is_match| {
@@ -234,7 +229,7 @@ struct MeasuredTask {
 /// Adds up the SQL expression `bytes` over an owner's tasks. A task that a stranger has caused
 /// without paying is summed under that stranger, and all other tasks under `None`.
 async fn sum_tasks_by_stranger(
-    store: &SqlStore,
+    store: &Store,
     owner: QuotaOwner,
     bytes: &str,
 ) -> StoreResult<HashMap<Option<Stranger>, u64>> {
@@ -277,7 +272,7 @@ async fn sum_tasks_by_stranger(
 }
 
 pub async fn count_stranger_bytes(
-    store: &SqlStore,
+    store: &Store,
     owner: QuotaOwner,
 ) -> StoreResult<HashMap<Stranger, u64>> {
     // Measuring a task is the expensive part, so skip it for the owner's other tasks.
@@ -293,7 +288,7 @@ pub async fn count_stranger_bytes(
         .collect())
 }
 
-pub async fn count_owner_bytes(store: &SqlStore, owner: QuotaOwner) -> StoreResult<u64> {
+pub async fn count_owner_bytes(store: &Store, owner: QuotaOwner) -> StoreResult<u64> {
     let owned_rows = |table, owner_column| IndexScan {
         table,
         filter_column: owner_column,
@@ -360,7 +355,7 @@ struct EndUserTask {
 }
 
 pub async fn count_end_user_usage(
-    store: &SqlStore,
+    store: &Store,
     client: AgentId,
     name: &str,
 ) -> StoreResult<EndUserUsage> {
@@ -437,7 +432,7 @@ pub async fn count_end_user_usage(
 
 /// Counts the bytes of the messages, schedules and files that an agent has created, and of the
 /// negotiations that it has opened.
-async fn bytes_created_by_agent(store: &SqlStore, agent: Value<'static>) -> StoreResult<u64> {
+async fn bytes_created_by_agent(store: &Store, agent: Value<'static>) -> StoreResult<u64> {
     let messages = IndexScan {
         table: "messages",
         filter_column: "from_agent",
@@ -489,7 +484,7 @@ async fn bytes_created_by_agent(store: &SqlStore, agent: Value<'static>) -> Stor
     Ok(bytes)
 }
 
-async fn hosted_instance_bytes(store: &SqlStore, owner: QuotaOwner) -> StoreResult<u64> {
+async fn hosted_instance_bytes(store: &Store, owner: QuotaOwner) -> StoreResult<u64> {
     let list = format!(
         "SELECT class FROM hosted_classes c WHERE instances > 0 AND {CLASS_OWNER} IS NOT DISTINCT FROM ?1"
     );

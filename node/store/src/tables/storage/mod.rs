@@ -8,19 +8,15 @@ mod counting;
 
 use std::collections::{BTreeMap, HashMap};
 
-use async_trait::async_trait;
-use muster_actors::ports::store::StoreResult;
-use muster_actors::ports::store::storage::{
-    QuotaOwner, StorageRecount, StorageStore, StorageTotals, StorageUsage,
-};
 use muster_protocol::base::ids::{AgentId, UserId};
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::conversations::end_user_quota::EndUserUsage;
 use muster_protocol::tasks::record::trigger::Stranger;
 use smol_str::SmolStr;
 
-use crate::SqlStore;
 use crate::sql::{Dialect, Row, Sql, SqlFailure, transaction, values};
+use crate::types::{QuotaOwner, StorageRecount, StorageTotals, StorageUsage};
+use crate::{Store, StoreResult};
 
 /// The key under which data without an owner is counted.
 pub const OWNERLESS: UserId = UserId::from_bytes([0; 16]);
@@ -117,9 +113,8 @@ async fn totals(sql: &Sql<'_>, quota: u64) -> Result<StorageTotals, SqlFailure> 
     sql.one(&totals, &values![OWNERLESS, quota], read).await
 }
 
-#[async_trait]
-impl StorageStore for SqlStore {
-    async fn stored_bytes(&self, owner: QuotaOwner) -> StoreResult<u64> {
+impl Store {
+    pub async fn stored_bytes(&self, owner: QuotaOwner) -> StoreResult<u64> {
         const READ: &str = "SELECT coalesce(max(bytes), 0) FROM storage_usage WHERE owner = ?1";
         self.read(transaction!(|sql| sql
             .count(READ, &values![owner_key(owner)])
@@ -127,12 +122,14 @@ impl StorageStore for SqlStore {
             .await
     }
 
-    async fn add_usage(&self, added: BTreeMap<QuotaOwner, u64>) -> StoreResult<()> {
+    /// Adds bytes to these owners' totals, and moves each owner's next recount to an earlier time.
+    pub async fn add_usage(&self, added: BTreeMap<QuotaOwner, u64>) -> StoreResult<()> {
         self.write(transaction!(|sql| add_bytes(sql, &added).await))
             .await
     }
 
-    async fn owner_to_count(&self, now: Timestamp) -> StoreResult<Option<QuotaOwner>> {
+    /// Returns the owner whose recount is most overdue.
+    pub async fn owner_to_count(&self, now: Timestamp) -> StoreResult<Option<QuotaOwner>> {
         const DUE: &str = "SELECT nullif(owner, ?2) FROM storage_usage WHERE due_at <= ?1 ORDER BY due_at LIMIT 1";
         self.read(transaction!(|sql| sql
             .optional(DUE, &values![now, OWNERLESS], |row| row.take())
@@ -140,7 +137,12 @@ impl StorageStore for SqlStore {
             .await
     }
 
-    async fn begin_count(&self, owner: QuotaOwner, until: Timestamp) -> StoreResult<StorageUsage> {
+    /// Begins a recount, and keeps other nodes from starting one for this owner before `until`.
+    pub async fn begin_count(
+        &self,
+        owner: QuotaOwner,
+        until: Timestamp,
+    ) -> StoreResult<StorageUsage> {
         // Set `due_at` to 1 ms after `earliest_at`, as a marker. Any change to the owner's data
         // makes the two columns equal again. `save_recount` later compares them to find out whether
         // the data changed during the recount.
@@ -157,29 +159,40 @@ impl StorageStore for SqlStore {
             .await
     }
 
-    async fn count_bytes(&self, owner: QuotaOwner) -> StoreResult<u64> {
+    /// Adds up the sizes of all of an owner's rows, except those of [`Self::count_stranger_bytes`].
+    pub async fn count_bytes(&self, owner: QuotaOwner) -> StoreResult<u64> {
         Box::pin(counting::count_owner_bytes(self, owner)).await
     }
 
-    async fn count_stranger_bytes(&self, owner: QuotaOwner) -> StoreResult<HashMap<Stranger, u64>> {
+    /// Adds up the sizes of an owner's tasks that handle other owners' messages, offers and votes.
+    pub async fn count_stranger_bytes(
+        &self,
+        owner: QuotaOwner,
+    ) -> StoreResult<HashMap<Stranger, u64>> {
         Box::pin(counting::count_stranger_bytes(self, owner)).await
     }
 
-    async fn end_user_usage(&self, client: AgentId, end_user: String) -> StoreResult<EndUserUsage> {
+    /// Measures the turns of one end user. This includes the tasks that a protocol endpoint has
+    /// created for the end user outside a conversation.
+    pub async fn end_user_usage(
+        &self,
+        client: AgentId,
+        end_user: String,
+    ) -> StoreResult<EndUserUsage> {
         Box::pin(counting::count_end_user_usage(self, client, &end_user)).await
     }
 
-    async fn save_count(&self, owner: QuotaOwner, count: StorageRecount) -> StoreResult<()> {
+    pub async fn save_count(&self, owner: QuotaOwner, count: StorageRecount) -> StoreResult<()> {
         self.write(transaction!(|sql| save_recount(sql, owner, count).await))
             .await
     }
 
-    async fn usage_totals(&self, user_quota: u64) -> StoreResult<StorageTotals> {
+    pub async fn usage_totals(&self, user_quota: u64) -> StoreResult<StorageTotals> {
         self.read(transaction!(|sql| totals(sql, user_quota).await))
             .await
     }
 
-    async fn quota_owner_of_class(&self, class: SmolStr) -> StoreResult<QuotaOwner> {
+    pub async fn quota_owner_of_class(&self, class: SmolStr) -> StoreResult<QuotaOwner> {
         let query = format!("SELECT (SELECT {CLASS_OWNER} FROM hosted_classes c WHERE class = ?1)");
         self.read(transaction!(|sql| sql
             .one(&query, &values![class.as_str()], |row| row.take())

@@ -1,11 +1,11 @@
 //! The sweep that deletes the chunks (pieces of streamed output) of ended tasks once their
 //! retention period has passed.
 
-use muster_actors::ports::store::StoreError;
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::time::Timestamp;
 
 use super::answers;
+use crate::StoreError;
 use crate::sql::{Dialect, Sql, SqlFailure, Value, values};
 use crate::tables::conversations::history;
 use crate::tables::tasks::chunk_deletion::{

@@ -12,24 +12,20 @@ mod answers;
 pub(crate) mod expiry;
 pub(crate) mod tickets;
 
-use async_trait::async_trait;
-use muster_actors::ports::store::{
-    AppendDone, StoreResult, StreamAppend, StreamHead, StreamStore, TaskStore,
-};
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::streams::chunk::Chunk;
 use parking_lot::Mutex;
 use smol_str::SmolStr;
 
-use super::tasks::reads;
-use super::tasks::stream_output;
+use super::tasks::{reads, stream_output};
 use crate::append::AppendReply;
 use crate::logs::journals;
 use crate::logs::reading::{StreamSnapshot, read_chunks};
 use crate::sql::{Dialect, Sql, SqlFailure, transaction, values};
 use crate::sqlite::journal::{self, Memtable};
-use crate::{Backend, SqlStore};
+use crate::types::{AppendDone, StreamAppend, StreamHead};
+use crate::{Backend, Store, StoreError, StoreResult};
 
 /// Claims a stream with a new epoch, unless its task has ended. Returns the stream's current state.
 pub async fn claim(
@@ -140,7 +136,7 @@ pub async fn read_head(
     })
 }
 
-impl SqlStore {
+impl Store {
     /// Returns the in-memory copy of the chunks that are in SQLite's journal, but have not yet been
     /// moved to their permanent tables. Returns `None` on PostgreSQL.
     fn memtable(&self) -> Option<&Mutex<Memtable>> {
@@ -149,11 +145,15 @@ impl SqlStore {
             Backend::Postgres(_) => None,
         }
     }
-}
 
-#[async_trait]
-impl StreamStore for SqlStore {
-    async fn claim_stream(
+    /// Makes the caller the stream's owner. The claim takes effect after all appends that were
+    /// already submitted to this store. Returns the stream's head, with the newest chunks that fit
+    /// the limits.
+    ///
+    /// The new epoch is higher than all earlier epochs in the database. From now on, writes with
+    /// older epochs are rejected, even if the new owner never writes. The stream of an ended task
+    /// is read-only, so it is not claimed and its epoch is 0.
+    pub async fn claim_stream(
         &self,
         task: TaskId,
         chunks_max: usize,
@@ -173,7 +173,8 @@ impl StreamStore for SqlStore {
         .await
     }
 
-    async fn stream_head(
+    /// Reads a stream's head without claiming it.
+    pub async fn stream_head(
         &self,
         task: TaskId,
         chunks_max: usize,
@@ -203,7 +204,10 @@ impl StreamStore for SqlStore {
         Ok(stream_head)
     }
 
-    async fn set_producer_node(
+    /// Records which node should own a stream. The record is written after the current owner's
+    /// pending appends. Returns `false` and changes nothing if the epoch is outdated or the stream
+    /// is closed.
+    pub async fn set_producer_node(
         &self,
         task: TaskId,
         epoch: u64,
@@ -216,7 +220,7 @@ impl StreamStore for SqlStore {
         .await
     }
 
-    async fn producer_node(&self, task: TaskId) -> StoreResult<Option<SmolStr>> {
+    pub async fn producer_node(&self, task: TaskId) -> StoreResult<Option<SmolStr>> {
         const QUERY: &str =
             "SELECT producer_node FROM streams WHERE task = ?1 AND producer_node IS NOT NULL";
         self.read_shared(transaction!(|sql| sql
@@ -225,10 +229,12 @@ impl StreamStore for SqlStore {
             .await
     }
 
-    async fn append_chunks(&self, append: StreamAppend, done: AppendDone) {
-        let done_with_metrics: AppendDone = Box::new(move |result: StoreResult<()>| {
-            done(result.inspect_err(crate::metrics::count_failure))
-        });
+    /// Queues an append, and waits only for capacity in the queue. `done` is called once the chunks
+    /// are durable. For each task, the `done` callbacks run in the order in which the appends were
+    /// submitted.
+    pub async fn append_chunks(&self, append: StreamAppend, done: AppendDone) {
+        let done_with_metrics: AppendDone =
+            Box::new(move |result: StoreResult<()>| done(result.inspect_err(StoreError::count)));
         let done = AppendReply::to(done_with_metrics);
         match &self.database {
             Backend::Embedded(database) => database.append(append, done).await,
@@ -236,7 +242,9 @@ impl StreamStore for SqlStore {
         }
     }
 
-    async fn read_chunks(
+    /// Returns the chunks with `after < seq <= upto`, oldest first, up to about `bytes_max` bytes.
+    /// Returns at least one chunk if any exists.
+    pub async fn read_chunks(
         &self,
         task: TaskId,
         after: u64,
@@ -268,7 +276,8 @@ impl StreamStore for SqlStore {
         Ok(journal::concat_chunks(stored, &memtable_chunks, bytes_max))
     }
 
-    async fn seqs_of_keys(
+    /// Looks up the sequence numbers of chunks by idempotency key. Unknown keys are omitted.
+    pub async fn seqs_of_keys(
         &self,
         task: TaskId,
         keys: &[SmolStr],
@@ -310,7 +319,12 @@ impl StreamStore for SqlStore {
         Ok(found)
     }
 
-    async fn purge_streams(
+    /// Deletes about `rows_max` chunks of tasks that ended before `ended_before`, starting with
+    /// each task's oldest chunks. Returns the number deleted, which is 0 when none is left.
+    ///
+    /// If a task has completed without a result, up to `answer_bytes_max` of its text becomes its
+    /// result.
+    pub async fn purge_streams(
         &self,
         ended_before: Timestamp,
         rows_max: usize,

@@ -7,19 +7,18 @@
 //! invalidates the ticket. A ticket expires an hour after its task ends, which gives readers time
 //! to reconnect for the final event.
 
-use async_trait::async_trait;
-use muster_actors::ports::store::{StoreResult, StreamTicket, StreamTicketStore};
 use muster_protocol::agents::account::{CredentialOwner, SecretHash};
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
 
-use crate::SqlStore;
 use crate::sql::pages::placeholders;
 use crate::sql::row::damaged_row_error;
 use crate::sql::{Row, Sql, SqlFailure, transaction, values};
 use crate::tables::owners::{owner_columns, read_owner};
 use crate::tables::row_counts;
+use crate::types::StreamTicket;
+use crate::{Store, StoreResult};
 
 const COLUMNS: &str =
     "hash, task, maker, owner_agent, owner_user, agent, is_used, expires_at, end_user";
@@ -125,9 +124,10 @@ pub async fn redeem(
     Ok(ticket)
 }
 
-#[async_trait]
-impl StreamTicketStore for SqlStore {
-    async fn create_stream_ticket(
+impl Store {
+    /// Adds a ticket, and deletes some expired tickets. If the owner already has `tickets_max`
+    /// tickets, evicts the least recently used one. If none has been used, evicts the oldest.
+    pub async fn create_stream_ticket(
         &self,
         ticket: StreamTicket,
         tickets_max: usize,
@@ -139,7 +139,10 @@ impl StreamTicketStore for SqlStore {
         .await
     }
 
-    async fn use_stream_ticket(
+    /// Uses a ticket that has not expired, and extends its expiry to `until`. If the task has
+    /// ended, the ticket expires soon after that end instead. Returns the ticket as it was before
+    /// the update.
+    pub async fn use_stream_ticket(
         &self,
         hash: SecretHash,
         task: TaskId,

@@ -13,11 +13,6 @@
 
 use std::collections::HashMap;
 
-use async_trait::async_trait;
-use muster_actors::ports::store::{
-    ChannelState, ChunkRange, CloseStream, NOBODY_NOTIFIED, StoreError, StoreResult, StoredChunk,
-    TaskChannelStore,
-};
 use muster_protocol::base::error_code::Refusal;
 use muster_protocol::base::ids::{AgentId, TaskId};
 use muster_protocol::base::time::Timestamp;
@@ -30,10 +25,11 @@ use muster_protocol::tasks::record::TaskStatus;
 use muster_protocol::tasks::record::progress::{Checkpoint, TaskProgress};
 
 use super::{damaged, reads, writes};
-use crate::SqlStore;
 use crate::sql::pages::saturating_i64;
 use crate::sql::row::damaged_row_error;
 use crate::sql::{Dialect, Row, Sql, SqlFailure, Value, transaction, values};
+use crate::types::{ChannelState, ChunkRange, CloseStream, NOBODY_NOTIFIED, StoredChunk};
+use crate::{Store, StoreError, StoreResult};
 
 /// The maximum number of chunks that one write deletes. Each chunk can have 256 KiB.
 const PURGE_ROWS_MAX: usize = 256;
@@ -529,19 +525,24 @@ pub async fn delete_some_chunks(sql: &Sql<'_>, task: TaskId) -> Result<usize, Sq
     sql.execute(delete, &values![task, PURGE_ROWS_MAX]).await
 }
 
-#[async_trait]
-impl TaskChannelStore for SqlStore {
-    async fn task_channel(&self, task: TaskId) -> StoreResult<ChannelState> {
+/// Some of these methods return a nested result. An inner `Err` means that the request was
+/// rejected, and that nothing has changed.
+impl Store {
+    pub async fn task_channel(&self, task: TaskId) -> StoreResult<ChannelState> {
         self.read(transaction!(|sql| read_channel(sql, task).await))
             .await
     }
 
-    async fn checkpoint(&self, task: TaskId) -> StoreResult<Option<Checkpoint>> {
+    /// The newest checkpoint of a task.
+    pub async fn checkpoint(&self, task: TaskId) -> StoreResult<Option<Checkpoint>> {
         self.read(transaction!(|sql| checkpoint(sql, task).await))
             .await
     }
 
-    async fn put_channel_chunks(
+    /// Adds the chunks of any number of tasks in order, in one transaction. The rules for adding
+    /// them are in [`muster_protocol::tasks::channel::batch::ChannelChunkBatch`]. A chunk from the
+    /// provider also starts its task.
+    pub async fn put_channel_chunks(
         &self,
         puts: Vec<PutChunk>,
         bounds: StreamBounds,
@@ -550,7 +551,8 @@ impl TaskChannelStore for SqlStore {
             .await
     }
 
-    async fn read_channel_chunks(
+    /// Returns chunks up to about `bytes_max`, but at least one if any exists.
+    pub async fn read_channel_chunks(
         &self,
         task: TaskId,
         direction: ChannelDirection,
@@ -564,7 +566,8 @@ impl TaskChannelStore for SqlStore {
             .await
     }
 
-    async fn record_stream_notification(
+    /// Records that an agent was notified of a stream.
+    pub async fn record_stream_notification(
         &self,
         task: TaskId,
         direction: ChannelDirection,
@@ -577,7 +580,9 @@ impl TaskChannelStore for SqlStore {
             .await
     }
 
-    async fn close_channel_stream(
+    /// Closes one stream of a channel. Fails with `Conflict` if the stream has changed since the
+    /// request was validated.
+    pub async fn close_channel_stream(
         &self,
         closing: CloseStream,
         now: Timestamp,
@@ -586,7 +591,8 @@ impl TaskChannelStore for SqlStore {
             .await
     }
 
-    async fn set_progress(
+    /// Records progress reported by the provider.
+    pub async fn set_progress(
         &self,
         task: TaskId,
         by: AgentId,
@@ -600,7 +606,8 @@ impl TaskChannelStore for SqlStore {
             .await
     }
 
-    async fn set_checkpoint(
+    /// Stores the provider's checkpoint, unless a newer one exists. Returns whether it is new.
+    pub async fn set_checkpoint(
         &self,
         task: TaskId,
         by: AgentId,

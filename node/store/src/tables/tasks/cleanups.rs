@@ -10,7 +10,6 @@
 
 pub mod submission;
 
-use muster_actors::ports::store::erasure::AccountId;
 use muster_protocol::base::ids::{AgentId, TaskId};
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
@@ -30,6 +29,7 @@ use crate::append::steps::hash_of;
 use crate::damage::Damage;
 use crate::sql::row::Cell;
 use crate::sql::{Row, Sql, SqlFailure, Value, values};
+use crate::types::AccountId;
 
 const COLUMNS: &str = "id, number, step, agent, runs_when, bytes, capability, input, undoes";
 

@@ -8,10 +8,6 @@
 pub mod batch;
 pub mod inheritance;
 
-use async_trait::async_trait;
-use muster_actors::ports::store::{
-    EventFilter, EventRecipients, EventStore, StoreError, StoreResult,
-};
 use muster_protocol::agents::account::Secret;
 use muster_protocol::base::ids::{TaskId, UserId};
 use muster_protocol::tasks::damage::PLACEHOLDER;
@@ -20,12 +16,13 @@ use muster_protocol::tasks::record::TaskStatus;
 use muster_protocol::tasks::selection::CommonTaskFilters;
 
 use super::{retries, selection};
-use crate::SqlStore;
 use crate::append::steps::hash_of;
 use crate::damage::Damage;
 use crate::sql::filtered_scan::FilteredScan;
 use crate::sql::{Row, Sql, SqlFailure, Value, transaction, values};
 use crate::tables::json_markers::TaskMarker;
+use crate::types::{EventFilter, EventRecipients};
+use crate::{Store, StoreError, StoreResult};
 
 const PAGE_EVENTS_MAX: usize = 100;
 /// A page ends as soon as its events exceed this total size. The event that exceeds it is still
@@ -284,9 +281,10 @@ pub async fn delete_callbacks(sql: &Sql<'_>, task: TaskId) -> Result<(), SqlFail
     sql.execute(clear_content, &values![task]).await.map(drop)
 }
 
-#[async_trait]
-impl EventStore for SqlStore {
-    async fn task_events(
+impl Store {
+    /// Returns the first matching events, as many as fit in one response. The result is empty only
+    /// if no event matches.
+    pub async fn task_events(
         &self,
         task: TaskId,
         status: TaskStatus,
@@ -298,7 +296,9 @@ impl EventStore for SqlStore {
         .await
     }
 
-    async fn last_event_number(&self, task: TaskId) -> StoreResult<u32> {
+    /// Returns the number of an open task's newest event, or 0 if there is none. Events that are
+    /// erased or withheld count too.
+    pub async fn last_event_number(&self, task: TaskId) -> StoreResult<u32> {
         let query = "SELECT coalesce(max(number), 0) FROM task_events WHERE task = ?1";
         let read = |row: &mut Row<'_>| row.take::<u32>();
         self.read(transaction!(|sql| sql
@@ -307,7 +307,8 @@ impl EventStore for SqlStore {
             .await
     }
 
-    async fn event_previews(
+    /// Returns the newest events, oldest first, each with only the beginning of its body.
+    pub async fn event_previews(
         &self,
         task: TaskId,
         status: TaskStatus,
@@ -317,7 +318,10 @@ impl EventStore for SqlStore {
             .await
     }
 
-    async fn event_recipients(
+    /// Returns the next page of tasks that should receive an event, oldest first. Each task comes
+    /// with the owner of the agent that submitted it. The recipients are open tasks, and also tasks
+    /// that were stopped by a failure and have not been retried yet.
+    pub async fn event_recipients(
         &self,
         recipients: EventRecipients,
         after: [u8; 16],
@@ -335,7 +339,10 @@ impl EventStore for SqlStore {
         .await
     }
 
-    async fn callback_secret(
+    /// Returns the secret of a task's callback URL for one event name. If there is no such URL yet,
+    /// one is created with the secret `new`. Fails with `NotFound` if the task has ended, and with
+    /// `LimitReached` if the task already has `count_max` URLs.
+    pub async fn callback_secret(
         &self,
         task: TaskId,
         name: String,
@@ -349,7 +356,8 @@ impl EventStore for SqlStore {
             .await
     }
 
-    async fn callback_target(&self, secret: String) -> StoreResult<(TaskId, String)> {
+    /// Returns the task and the event name of a callback URL.
+    pub async fn callback_target(&self, secret: String) -> StoreResult<(TaskId, String)> {
         let query = "SELECT task, name FROM callbacks WHERE id = ?1";
         let id = hash_of(&secret);
         let read = |row: &mut Row<'_>| Ok((row.take()?, row.take()?));

@@ -3,7 +3,6 @@
 
 use std::sync::Arc;
 
-use muster_actors::ports::store::{HiringFilter, PageRequest, ResultPage, StoreError};
 use muster_protocol::base::ids::HiringId;
 use muster_protocol::tasks::hiring::{Hiring, HiringStatus};
 use muster_protocol::tasks::lifecycle::job::Job;
@@ -12,9 +11,11 @@ use muster_protocol::tasks::record::{Task, TaskStatus};
 
 use super::jobs;
 use super::writes::create_job;
+use crate::StoreError;
 use crate::sql::pages::placeholders;
 use crate::sql::{Row, Sql, SqlFailure, values};
 use crate::tables::lists::{self, read_page};
+use crate::types::{HiringFilter, PageRequest, ResultPage};
 
 /// The columns of a hiring. Database triggers copy `status` from the hiring's task.
 pub const HIRING_COLUMNS: &str =

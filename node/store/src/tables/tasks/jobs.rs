@@ -21,7 +21,6 @@ mod strikes;
 
 use std::collections::HashMap;
 
-use muster_actors::ports::store::{CREATED_EPOCH, StoreError};
 use muster_protocol::base::idempotency::KEY_RETENTION_MS;
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::time::Timestamp;
@@ -39,6 +38,7 @@ use muster_protocol::webhooks::WebhookEvent;
 
 use super::erased_keys::SELECT_REMEMBERED;
 use super::{cleanups, columns, events, reads, retries, retry_overlaps, rules_version, steps};
+use crate::StoreError;
 use crate::append::checkpoints;
 use crate::logs::journals;
 use crate::sql::{CombinedWrites, Dialect, Row, Sql, SqlFailure, values};
@@ -46,6 +46,7 @@ use crate::tables::agents::outcomes;
 use crate::tables::agents::outcomes::OutcomeSnapshot;
 use crate::tables::money::ledger;
 use crate::tables::webhooks;
+use crate::types::CREATED_EPOCH;
 
 /// Additional data that a queue transaction saves together with its jobs.
 #[derive(Default)]

@@ -5,7 +5,6 @@
 //! work. A *hiring* is a request to hire an agent, and a *turn* is a task that answers a message in
 //! a conversation.
 
-use muster_actors::ports::store::TaskFilter;
 use muster_protocol::agents::audience::Viewer;
 use muster_protocol::base::ids::{ConversationId, TaskId};
 use muster_protocol::tasks::bulk::BulkOperation;
@@ -19,6 +18,7 @@ use crate::sql::{Dialect, Row, Sql, SqlFailure, values};
 use crate::tables::json_markers::{RecordFilter, TaskMarker};
 use crate::tables::lists::{IndexRange, ListBuilder, ListQueries};
 use crate::tables::tasks::selection;
+use crate::types::TaskFilter;
 
 const OPEN: [&str; 2] = ["pending", "in_progress"];
 

@@ -5,8 +5,6 @@
 //! which notifications the node has delivered to that reader. An agent is notified as a task's
 //! client, which submitted the task, or as its provider, which does the work.
 
-use async_trait::async_trait;
-use muster_actors::ports::store::{StoreResult, TaskNotificationStore};
 use muster_protocol::agents::account::CredentialOwner;
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::time::Timestamp;
@@ -14,8 +12,8 @@ use muster_protocol::tasks::notifications::{
     NotificationCursor, RecentTaskChange, TaskChangeKind, TaskNotification,
 };
 
-use crate::SqlStore;
 use crate::sql::{Row, Sql, SqlFailure, Value, transaction, values};
+use crate::{Store, StoreResult};
 
 /// Each node stores its own cursor for a reader. When a node saves its cursor, it deletes the
 /// reader's cursors that are more than this far behind. By then, the saved cursor includes the same
@@ -205,9 +203,13 @@ pub async fn save_cursors(
     Ok(())
 }
 
-#[async_trait]
-impl TaskNotificationStore for SqlStore {
-    async fn missed_task_notifications(
+impl Store {
+    /// Returns the reader's stored cursor, and the task events that have happened since that
+    /// cursor. The reader is an agent or a user. A reader without a cursor starts at `until`.
+    ///
+    /// Only the newest `limit` events of each kind are returned, and no events from before
+    /// `oldest`.
+    pub async fn missed_task_notifications(
         &self,
         reader: CredentialOwner,
         until: Timestamp,
@@ -221,7 +223,8 @@ impl TaskNotificationStore for SqlStore {
             .await
     }
 
-    async fn task_changes_after(
+    /// Returns the newest `limit` events of each kind after `start`, whatever the reader's cursor says.
+    pub async fn task_changes_after(
         &self,
         reader: CredentialOwner,
         start: Timestamp,
@@ -233,7 +236,8 @@ impl TaskNotificationStore for SqlStore {
         .await
     }
 
-    async fn save_notification_cursors(
+    /// Saves the cursors that readers have reached on connections to `node`.
+    pub async fn save_notification_cursors(
         &self,
         node: &str,
         heard: Vec<(CredentialOwner, NotificationCursor)>,

@@ -38,11 +38,6 @@ pub(crate) mod writes;
 
 use std::sync::Arc;
 
-use async_trait::async_trait;
-use muster_actors::ports::store::{
-    FinishTask, HiringFilter, PageRequest, ReassignTask, ResultPage, StoreError, StoreResult,
-    TaskFilter, TaskStore,
-};
 use muster_protocol::base::error_code::ErrorCode;
 use muster_protocol::base::ids::{HiringId, TaskId};
 use muster_protocol::base::time::Timestamp;
@@ -52,11 +47,15 @@ use muster_protocol::tasks::record::payment::RequestHash;
 use muster_protocol::tasks::record::{Task, TaskMessage, TimelineEntry};
 
 use crate::sql::{transaction, values};
-use crate::{Backend, SqlStore};
+use crate::types::{FinishTask, HiringFilter, PageRequest, ReassignTask, ResultPage, TaskFilter};
+use crate::{Backend, Store, StoreError, StoreResult};
 
-#[async_trait]
-impl TaskStore for SqlStore {
-    async fn create_task(&self, task: Task, hiring: Option<Hiring>) -> StoreResult<()> {
+impl Store {
+    /// Atomically adds a task and its hiring, if any, and moves its price into escrow
+    /// (`Task::entries_at_creation`). Fails with `AlreadyExists` if its idempotency key has already
+    /// created a task. A direct task without a hiring is refused with `held_by_rule` if only the queue can
+    /// enforce a rule that applies to it.
+    pub async fn create_task(&self, task: Task, hiring: Option<Hiring>) -> StoreResult<()> {
         let task = Arc::new(task);
         let rules = self.rules.clone();
         // The task is stored in one transaction with its hiring, if it has one.
@@ -73,7 +72,12 @@ impl TaskStore for SqlStore {
         .await
     }
 
-    async fn overdue_direct_tasks(&self, now: Timestamp, limit: usize) -> StoreResult<Vec<TaskId>> {
+    /// Returns up to `limit` open direct tasks whose default deadline has passed.
+    pub async fn overdue_direct_tasks(
+        &self,
+        now: Timestamp,
+        limit: usize,
+    ) -> StoreResult<Vec<TaskId>> {
         let query = "SELECT id FROM tasks INDEXED BY tasks_by_direct_deadline
             WHERE direct_deadline_at IS NOT NULL AND queue IS NULL AND ended_at IS NULL AND direct_deadline_at <= ?1
             ORDER BY direct_deadline_at LIMIT ?2";
@@ -84,7 +88,8 @@ impl TaskStore for SqlStore {
         .await
     }
 
-    async fn mark_abandoned(&self, mark: [u8; 16], task: TaskId) -> StoreResult<()> {
+    /// Marks a task whose request has lost its connection. `mark` identifies that request.
+    pub async fn mark_abandoned(&self, mark: [u8; 16], task: TaskId) -> StoreResult<()> {
         let insert = "INSERT INTO task_tags (tag, task) SELECT ?1::uuid, id FROM tasks WHERE id = ?2 ON CONFLICT DO NOTHING";
         self.write(transaction!(|sql| sql
             .defer(insert, &values![mark, task])
@@ -92,7 +97,9 @@ impl TaskStore for SqlStore {
             .await
     }
 
-    async fn take_abandoned(
+    /// Removes the mark from `task`, or else from the newest task that has it, and returns that task.
+    /// Of several simultaneous calls, only one gets each task.
+    pub async fn take_abandoned(
         &self,
         mark: [u8; 16],
         task: Option<TaskId>,
@@ -107,7 +114,7 @@ impl TaskStore for SqlStore {
         .await
     }
 
-    async fn task(&self, id: TaskId) -> StoreResult<Task> {
+    pub async fn task(&self, id: TaskId) -> StoreResult<Task> {
         if let Backend::Postgres(_) = self.database {
             // Small reads share one connection, and reading a large input there would delay the
             // others. So this read omits a large input. In that case, the task is read again below,
@@ -124,7 +131,8 @@ impl TaskStore for SqlStore {
             .await
     }
 
-    async fn job_state(&self, id: TaskId) -> StoreResult<Option<JobState>> {
+    /// Reads the state of a task's queue entry, or returns `None` if the task has no entry.
+    pub async fn job_state(&self, id: TaskId) -> StoreResult<Option<JobState>> {
         const QUERY: &str = "SELECT id, state FROM work WHERE id = ?1";
         self.read_shared(transaction!(|sql| {
             sql.optional(QUERY, &values![id], |row| {
@@ -136,19 +144,26 @@ impl TaskStore for SqlStore {
         .await
     }
 
-    async fn task_without_input(&self, id: TaskId) -> StoreResult<Task> {
+    /// Reads a task without its input, which may be large. Use this unless the task is sent to a
+    /// client or worker.
+    pub async fn task_without_input(&self, id: TaskId) -> StoreResult<Task> {
         self.read_shared(transaction!(|sql| reads::without_input(sql, id).await))
             .await
     }
 
-    async fn task_of_request(&self, request: RequestHash) -> StoreResult<Task> {
+    /// Returns the task that was created with an idempotency key.
+    pub async fn task_of_request(&self, request: RequestHash) -> StoreResult<Task> {
         self.read(transaction!(
             |sql| reads::task_of_request(sql, request).await
         ))
         .await
     }
 
-    async fn tasks(&self, filter: TaskFilter, page: PageRequest) -> StoreResult<ResultPage<Task>> {
+    pub async fn tasks(
+        &self,
+        filter: TaskFilter,
+        page: PageRequest,
+    ) -> StoreResult<ResultPage<Task>> {
         let has_indexes = self.has_filter_indexes();
         let is_quick_query = lists::selects_open_tasks_of_one_agent(&filter);
         let read_page = transaction!(|sql| reads::tasks(sql, &filter, &page, has_indexes).await);
@@ -159,7 +174,10 @@ impl TaskStore for SqlStore {
         }
     }
 
-    async fn finish_task(&self, finish: FinishTask) -> StoreResult<Task> {
+    /// Ends a pending or running task, settles its escrow and updates its provider's statistics.
+    /// Fails with `Fenced` if another node has taken over the stream, or if some chunks are not
+    /// stored.
+    pub async fn finish_task(&self, finish: FinishTask) -> StoreResult<Task> {
         // Output that was already appended to the task's stream must be stored before the task
         // ends.
         self.write_after_appends(
@@ -169,7 +187,9 @@ impl TaskStore for SqlStore {
         .await
     }
 
-    async fn reassign_task(&self, reassign: ReassignTask) -> StoreResult<Task> {
+    /// Moves a pending task and its hiring to another provider. Fails with `Fenced` if another node
+    /// has taken over the stream.
+    pub async fn reassign_task(&self, reassign: ReassignTask) -> StoreResult<Task> {
         self.write_after_appends(
             reassign.task,
             transaction!(|sql| writes::reassign_task(sql, &reassign).await),
@@ -177,12 +197,19 @@ impl TaskStore for SqlStore {
         .await
     }
 
-    async fn timeline(&self, id: TaskId) -> StoreResult<Vec<TimelineEntry>> {
+    /// A task's events, oldest first.
+    pub async fn timeline(&self, id: TaskId) -> StoreResult<Vec<TimelineEntry>> {
         self.read(transaction!(|sql| reads::timeline(sql, id).await))
             .await
     }
 
-    async fn add_note(&self, task: TaskId, note: TaskMessage, notes_max: usize) -> StoreResult<()> {
+    /// Adds a note to a task, unless the task already has `notes_max` notes.
+    pub async fn add_note(
+        &self,
+        task: TaskId,
+        note: TaskMessage,
+        notes_max: usize,
+    ) -> StoreResult<()> {
         self.write(transaction!(|sql| task_messages::add_within_limit(
             sql, task, &note, notes_max
         )
@@ -190,14 +217,16 @@ impl TaskStore for SqlStore {
             .await
     }
 
-    async fn notes(&self, task: TaskId) -> StoreResult<Vec<TaskMessage>> {
+    /// The notes of a task, oldest first.
+    pub async fn notes(&self, task: TaskId) -> StoreResult<Vec<TaskMessage>> {
         self.read(transaction!(
             |sql| task_messages::list_for_task(sql, task).await
         ))
         .await
     }
 
-    async fn notes_of_hiring(
+    /// Returns the newest `notes_max` notes across all tasks of a hiring, in chronological order.
+    pub async fn notes_of_hiring(
         &self,
         hiring: HiringId,
         notes_max: usize,
@@ -209,12 +238,12 @@ impl TaskStore for SqlStore {
             .await
     }
 
-    async fn hiring(&self, id: HiringId) -> StoreResult<Hiring> {
+    pub async fn hiring(&self, id: HiringId) -> StoreResult<Hiring> {
         self.read(transaction!(|sql| hirings::hiring(sql, id).await))
             .await
     }
 
-    async fn hirings(
+    pub async fn hirings(
         &self,
         filter: HiringFilter,
         page: PageRequest,
@@ -225,7 +254,8 @@ impl TaskStore for SqlStore {
         .await
     }
 
-    async fn retry_hiring(&self, id: HiringId, task: Task) -> StoreResult<Hiring> {
+    /// Gives a failed or cancelled hiring a new task.
+    pub async fn retry_hiring(&self, id: HiringId, task: Task) -> StoreResult<Hiring> {
         let task = Arc::new(task);
         self.write_submission(
             task.clone(),

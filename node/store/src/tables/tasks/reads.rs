@@ -1,18 +1,17 @@
 //! Reads tasks and their timelines (their histories of status changes). A list loads large tasks
 //! one at a time and stops when the page is full, which bounds its memory use.
 
-use muster_actors::ports::store::{COUNTED_MAX, PageRequest, ResultPage, TaskFilter};
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::tasks::record::payment::RequestHash;
 use muster_protocol::tasks::record::{Task, TimelineEntry};
 
 use super::columns::{ALL_COLUMNS, LIST_COLUMNS, WITH_SMALL_INPUT, WITHOUT_INPUT, read_task};
-use crate::sql::pages;
-use crate::sql::{Row, Sql, SqlFailure, Value, values};
+use crate::sql::{Row, Sql, SqlFailure, Value, pages, values};
 use crate::tables::lists::read_page;
 use crate::tables::tasks::lists::{
     RecordFilteredList, TaskListBuilder, apply_filter, record_filters,
 };
+use crate::types::{COUNTED_MAX, PageRequest, ResultPage, TaskFilter};
 
 /// A page ends once its tasks have this many bytes.
 const PAGE_BYTES: usize = 8 * 1024 * 1024;

@@ -17,13 +17,13 @@
 
 mod events;
 
-use muster_actors::ports::store::erasure::LISTED_RECORDS_MAX;
 use muster_protocol::base::ids::TaskId;
 
 use self::events::RetryTransfer;
 use super::file_holds;
 use crate::sql::{Row, Sql, SqlFailure, Value, values};
 use crate::tables::json_markers::TaskMarker;
+use crate::types::LISTED_RECORDS_MAX;
 
 /// Returns a `WITH` clause that defines the table `later`. It contains the task given by the SQL
 /// expression `task`, and all of its later retries, including forks.

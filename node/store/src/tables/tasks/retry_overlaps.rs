@@ -1,12 +1,12 @@
 //! Keeps two retries from doing the same work at the same time. A retry is a new task that continues
 //! a failed or cancelled one.
 
-use muster_actors::ports::store::StoreError;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::tasks::record::Task;
 
 use super::{damaged, reads, retries};
+use crate::StoreError;
 use crate::sql::{Row, Sql, SqlFailure, Value};
 use crate::tables::json_markers::TaskMarker;
 

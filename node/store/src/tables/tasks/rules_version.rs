@@ -1,8 +1,7 @@
 //! Detects that the rules (owners' limits on their tasks) have changed since a node cached them, by
 //! comparing version numbers. The statement that saves queued tasks also reads the version.
 
-use muster_actors::ports::store::StoreError;
-
+use crate::StoreError;
 use crate::sql::SqlFailure;
 
 /// An SQL expression for the version number of all rules (the owners' limits on tasks).

@@ -1,19 +1,18 @@
 //! Finds and records stalled tasks. An open task has stalled if its provider (the agent that should
 //! do the work) has gone offline.
 
-use async_trait::async_trait;
-use muster_actors::ports::store::{StallStore, StoreResult, UnattendedTask};
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::tasks::record::{NOBODY, Task};
 use muster_protocol::webhooks::WebhookEvent;
 
 use super::reads;
-use crate::SqlStore;
 use crate::sql::filtered_scan::FilteredScan;
 use crate::sql::{Row, Sql, SqlFailure, transaction, values};
 use crate::tables::json_markers::TaskMarker;
 use crate::tables::webhooks;
+use crate::types::UnattendedTask;
+use crate::{Store, StoreResult};
 
 fn read_stall(row: &mut Row<'_>) -> Result<UnattendedTask, SqlFailure> {
     let task = row.take()?;
@@ -157,9 +156,12 @@ pub async fn stall_time(sql: &Sql<'_>, task: TaskId) -> Result<Option<Timestamp>
     .await
 }
 
-#[async_trait]
-impl StallStore for SqlStore {
-    async fn possibly_stalled_tasks(
+impl Store {
+    /// Lists the open tasks that may be stalled, paged by id. A task is listed if it has not
+    /// changed since `before`, and its provider was last seen before that time. The caller must
+    /// still check whether the provider is online. Tasks that are already marked as stalled are
+    /// left out.
+    pub async fn possibly_stalled_tasks(
         &self,
         before: Timestamp,
         after: Option<TaskId>,
@@ -172,7 +174,10 @@ impl StallStore for SqlStore {
             .await
     }
 
-    async fn stalls(
+    /// Lists the tasks that are marked as stalled, paged by task id. A listed task may have ended
+    /// or been reassigned since it was marked. The entry of such a task has the highest possible
+    /// value in `chunks`, which tells the caller that the stall is over.
+    pub async fn stalls(
         &self,
         after: Option<TaskId>,
         limit: usize,
@@ -181,7 +186,9 @@ impl StallStore for SqlStore {
             .await
     }
 
-    async fn mark_stalled(
+    /// Marks an open task as stalled, and returns the task. A task is marked at most once for each
+    /// provider.
+    pub async fn mark_stalled(
         &self,
         stall: UnattendedTask,
         now: Timestamp,
@@ -190,12 +197,13 @@ impl StallStore for SqlStore {
             .await
     }
 
-    async fn end_stall(&self, task: TaskId, now: Timestamp) -> StoreResult<Option<Task>> {
+    /// Clears a stall. Returns the task if it was marked as stalled and is still open.
+    pub async fn end_stall(&self, task: TaskId, now: Timestamp) -> StoreResult<Option<Task>> {
         self.write(transaction!(|sql| clear_stall(sql, task, now).await))
             .await
     }
 
-    async fn stalled_since(&self, task: TaskId) -> StoreResult<Option<Timestamp>> {
+    pub async fn stalled_since(&self, task: TaskId) -> StoreResult<Option<Timestamp>> {
         self.read_shared(transaction!(|sql| stall_time(sql, task).await))
             .await
     }

@@ -11,10 +11,6 @@ pub mod batch;
 pub(super) mod outcomes;
 pub mod retry;
 
-use async_trait::async_trait;
-use muster_actors::ports::store::{
-    PageRequest, ResultPage, StepList, StepSelection, StepStore, StoreResult,
-};
 use muster_protocol::base::ids::{AgentId, TaskId, UserId};
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::step_records::log::LogLine;
@@ -27,13 +23,14 @@ use muster_protocol::tasks::record::Task;
 
 use super::columns::{WITHOUT_INPUT, read_task};
 use super::{cleanups, retries, stopping};
-use crate::SqlStore;
 use crate::append::steps::{DETAIL_COLUMNS, SUMMARY_COLUMNS, hash_of};
 use crate::damage::Damage;
 use crate::sql::filtered_scan::FilteredScan;
 use crate::sql::pages::{self, id_upper_bound, page_rows};
 use crate::sql::{Row, Sql, SqlFailure, Value, transaction, values};
 use crate::tables::json_markers::{self, TaskMarker};
+use crate::types::{PageRequest, ResultPage, StepList, StepSelection};
+use crate::{Store, StoreResult};
 
 const PAGE_RECORDS_MAX: usize = 1_000;
 /// A page ends as soon as its records exceed this total size. The record that exceeds it is still
@@ -262,9 +259,12 @@ async fn list_parked(
     }))
 }
 
-#[async_trait]
-impl StepStore for SqlStore {
-    async fn parked_tasks(
+/// Step records are written together with stream chunks, or by the queues' transactions.
+impl Store {
+    /// Lists parked tasks, newest first. These tasks have run before, and are now waiting without a
+    /// worker. A task is listed if `agent` has worked on it, or if one of `owner`'s agents
+    /// submitted it.
+    pub async fn parked_tasks(
         &self,
         agent: AgentId,
         owner: Option<UserId>,
@@ -276,7 +276,9 @@ impl StepStore for SqlStore {
         .await
     }
 
-    async fn step_records(
+    /// Reads a page of complete records, starting at number `from`. For a step that is still
+    /// waiting, the page includes the outcome of the wait if one has arrived.
+    pub async fn step_records(
         &self,
         task: TaskId,
         from: u32,
@@ -288,7 +290,7 @@ impl StepStore for SqlStore {
         .await
     }
 
-    async fn step_record(&self, task: TaskId, number: u32) -> StoreResult<StepRecord> {
+    pub async fn step_record(&self, task: TaskId, number: u32) -> StoreResult<StepRecord> {
         let query = format!(
             "SELECT {SUMMARY_COLUMNS}, task, {DETAIL_COLUMNS} FROM steps WHERE task = ?1 AND number = ?2"
         );
@@ -298,12 +300,13 @@ impl StepStore for SqlStore {
             .await
     }
 
-    async fn steps(&self, task: TaskId, selection: StepSelection) -> StoreResult<StepList> {
+    pub async fn steps(&self, task: TaskId, selection: StepSelection) -> StoreResult<StepList> {
         self.read(transaction!(|sql| list(sql, task, selection).await))
             .await
     }
 
-    async fn step_outlines(&self, task: TaskId) -> StoreResult<Vec<StepRecord>> {
+    /// Reads all records, with only the fields that are needed to plan a retry.
+    pub async fn step_outlines(&self, task: TaskId) -> StoreResult<Vec<StepRecord>> {
         let query =
             format!("SELECT {SUMMARY_COLUMNS}, key FROM steps WHERE task = ?1 ORDER BY number");
         let read = |row: &mut Row<'_>| {
@@ -319,7 +322,7 @@ impl StepStore for SqlStore {
             .await
     }
 
-    async fn step_bytes(&self, task: TaskId) -> StoreResult<usize> {
+    pub async fn step_bytes(&self, task: TaskId) -> StoreResult<usize> {
         let query = "SELECT coalesce(sum(bytes), 0)::bigint FROM steps WHERE task = ?1";
         self.read_shared(transaction!(|sql| sql
             .one(query, &values![task], |row| row.take())
@@ -327,12 +330,15 @@ impl StepStore for SqlStore {
             .await
     }
 
-    async fn cleanups(&self, task: TaskId) -> StoreResult<Vec<StoredCleanup>> {
+    /// Lists the task's cleanups, oldest first. A cleanup is a separate task that starts after this
+    /// task has ended.
+    pub async fn cleanups(&self, task: TaskId) -> StoreResult<Vec<StoredCleanup>> {
         self.read(transaction!(|sql| cleanups::list(sql, task).await))
             .await
     }
 
-    async fn cleanup_totals(
+    /// Counts the task's cleanups, and the undos below `counted_in`. Also looks for the cleanup with this id.
+    pub async fn cleanup_totals(
         &self,
         task: TaskId,
         id: CleanupId,
@@ -345,7 +351,12 @@ impl StepStore for SqlStore {
             .await
     }
 
-    async fn step_with_key(&self, task: TaskId, key: String) -> StoreResult<Option<(u32, String)>> {
+    /// Returns the number and the name of the step record with this key.
+    pub async fn step_with_key(
+        &self,
+        task: TaskId,
+        key: String,
+    ) -> StoreResult<Option<(u32, String)>> {
         // The step is usually the task's newest.
         let query = "SELECT number, name FROM steps WHERE task = ?1 AND key = ?2 ORDER BY number DESC LIMIT 1";
         let read = |row: &mut Row<'_>| Ok((row.take()?, row.take()?));
@@ -355,14 +366,18 @@ impl StepStore for SqlStore {
             .await
     }
 
-    async fn mark_stopping(&self, attempt: StoppingAttempt, now: Timestamp) -> StoreResult<()> {
+    /// Records that the steps of an ended attempt are still running, so that cleanups wait for them.
+    pub async fn mark_stopping(&self, attempt: StoppingAttempt, now: Timestamp) -> StoreResult<()> {
         self.write(transaction!(|sql| sql
             .defer(stopping::INSERT, &stopping::row(attempt, now))
             .await))
             .await
     }
 
-    async fn mark_stopped(
+    /// Records that the attempt's steps have stopped, and stores the results that their undos need.
+    /// If `interrupted_at` is set, a step's request may still arrive, so cleanups wait briefly and
+    /// then warn.
+    pub async fn mark_stopped(
         &self,
         attempt: StoppingAttempt,
         results: Vec<LateResult>,
@@ -378,12 +393,17 @@ impl StepStore for SqlStore {
             .await
     }
 
-    async fn current_retry(&self, task: TaskId) -> StoreResult<Option<TaskId>> {
+    /// Returns the id of the retry that continues this task's work. If there were several retries,
+    /// this is usually the last one. The retry may have been deleted since.
+    pub async fn current_retry(&self, task: TaskId) -> StoreResult<Option<TaskId>> {
         self.read(transaction!(|sql| retries::current_retry(sql, task).await))
             .await
     }
 
-    async fn former_child(&self, task: TaskId, number: u32) -> StoreResult<Option<TaskId>> {
+    /// When a task is retried, the retry inherits its step records, but the child tasks that those
+    /// steps started still belong to the earlier task. Given the retry `task`, this returns the
+    /// child that the inherited step `number` started.
+    pub async fn former_child(&self, task: TaskId, number: u32) -> StoreResult<Option<TaskId>> {
         let query = "SELECT former_child FROM steps WHERE task = ?1 AND number = ?2 AND former_child IS NOT NULL";
         self.read(transaction!(|sql| sql
             .optional(query, &values![task, number], |row| row.take())
@@ -391,7 +411,12 @@ impl StepStore for SqlStore {
             .await
     }
 
-    async fn descendants_with_approvals(&self, task: TaskId) -> StoreResult<Vec<(u32, TaskId)>> {
+    /// Finds the descendants of `task` that have an answered approval, by following the child ids
+    /// in step records. Each descendant comes with the number of `task`'s record that leads to it.
+    pub async fn descendants_with_approvals(
+        &self,
+        task: TaskId,
+    ) -> StoreResult<Vec<(u32, TaskId)>> {
         // `UNION` ends the recursion even if a worker has written child ids that form a cycle.
         let query = "WITH RECURSIVE reached (call_number, descendant) AS (
                 SELECT number, coalesce(child, former_child) FROM steps WHERE task = ?1 AND kind = 'call'
@@ -407,7 +432,12 @@ impl StepStore for SqlStore {
             .await
     }
 
-    async fn is_recorded_child(&self, parents: Vec<TaskId>, child: TaskId) -> StoreResult<bool> {
+    /// Returns whether a step record of one of these tasks refers to this child.
+    pub async fn is_recorded_child(
+        &self,
+        parents: Vec<TaskId>,
+        child: TaskId,
+    ) -> StoreResult<bool> {
         let query = "SELECT 1 FROM steps WHERE task = ANY(?1) AND (child = ?2 OR former_child = ?2) LIMIT 1";
         self.read(transaction!(|sql| sql
             .exists(query, &[Value::ids(parents.iter().copied()), child.into()])
@@ -415,7 +445,10 @@ impl StepStore for SqlStore {
             .await
     }
 
-    async fn is_inherited_child(&self, child: TaskId, worker: AgentId) -> StoreResult<bool> {
+    /// Returns whether `worker` has inherited the task `child`. When a task is retried, the retry
+    /// inherits the finished children of the original task. So the result is `true` if `worker` is
+    /// running a retry of the task that started `child`.
+    pub async fn is_inherited_child(&self, child: TaskId, worker: AgentId) -> StoreResult<bool> {
         self.read(transaction!(|sql| outcomes::is_child_of_running_retry(
             sql, child, worker
         )
@@ -423,7 +456,9 @@ impl StepStore for SqlStore {
             .await
     }
 
-    async fn log_lines(
+    /// Reads a task's log, oldest line first, with the agent that wrote each line. If `key` is
+    /// given, only the lines of that step are returned.
+    pub async fn log_lines(
         &self,
         task: TaskId,
         key: Option<String>,

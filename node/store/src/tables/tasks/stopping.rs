@@ -9,7 +9,6 @@ use muster_protocol::tasks::cleanups::stopping::{
     UNREPORTED_STOP_WAIT_MS,
 };
 
-use super::damaged;
 use crate::append::steps::hash_of;
 use crate::sql::filtered_scan::FilteredScan;
 use crate::sql::{Row, Sql, SqlFailure, Value, values};

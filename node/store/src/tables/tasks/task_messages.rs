@@ -1,10 +1,10 @@
 //! Stores the messages that a task's client and its provider (the agent that does the work) send
 //! each other about the task. The table is named `notes`.
 
-use muster_actors::ports::store::StoreError;
 use muster_protocol::base::ids::{HiringId, TaskId};
 use muster_protocol::tasks::record::{Task, TaskMessage};
 
+use crate::StoreError;
 use crate::sql::pages::placeholders;
 use crate::sql::{Row, Sql, SqlFailure, Value, values};
 

@@ -11,8 +11,6 @@
 
 use std::sync::LazyLock;
 
-use async_trait::async_trait;
-use muster_actors::ports::store::{StoreResult, WaitStore};
 use muster_protocol::base::ids::{AgentId, ConversationId, TaskId};
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
@@ -31,18 +29,17 @@ use muster_protocol::tasks::record::{Task, TaskStatus};
 use muster_protocol::tasks::steps::children::QueuedChildren;
 
 use super::damaged::{self, LOST_PARTS};
-use super::stream_output;
 use super::{
     boundary, channels, cleanups, descendants, prerequisites, reads, retry_overlaps, steps,
-    task_messages,
+    stream_output, task_messages,
 };
-use crate::SqlStore;
 use crate::append::checkpoints;
 use crate::damage::Damage;
 use crate::logs::reading::StreamSnapshot;
 use crate::logs::rows;
 use crate::sql::row::damaged_row_error;
 use crate::sql::{Row, Sql, SqlFailure, Value, transaction, values};
+use crate::{Store, StoreResult};
 
 /// The placeholder for a corrupt server part.
 const LOST_PART: &str = r#"{"type":"data","data":{},"id":"lost","name":"chunks_lost"}"#;
@@ -331,19 +328,23 @@ async fn open_descendants(
     .await
 }
 
-#[async_trait]
-impl WaitStore for SqlStore {
-    async fn queued_children(&self, parent: TaskId) -> StoreResult<QueuedChildren> {
+/// These methods only read. The queues' transactions write the data of waiting tasks.
+impl Store {
+    /// Returns the children that might start if `parent` released its worker.
+    pub async fn queued_children(&self, parent: TaskId) -> StoreResult<QueuedChildren> {
         self.read(transaction!(|sql| queued_children(sql, parent).await))
             .await
     }
 
-    async fn open_descendants(&self, task: TaskId, limit: usize) -> StoreResult<Vec<TaskId>> {
+    /// Returns up to `limit` of a task's open descendants, including those whose parent has ended.
+    pub async fn open_descendants(&self, task: TaskId, limit: usize) -> StoreResult<Vec<TaskId>> {
         self.read(transaction!(|sql| open_descendants(sql, task, limit).await))
             .await
     }
 
-    async fn cancelled_below_completed_child(
+    /// Returns a task below a completed child of `task` that was cancelled with the tree, and has not
+    /// been retried. The search leaves out `repeated_children`.
+    pub async fn cancelled_below_completed_child(
         &self,
         task: TaskId,
         repeated_children: Vec<TaskId>,
@@ -354,7 +355,8 @@ impl WaitStore for SqlStore {
         .await
     }
 
-    async fn clients_with_failed_cleanups(
+    /// Returns up to `limit` agents with a cleanup that has failed since `since`, and has not been retried.
+    pub async fn clients_with_failed_cleanups(
         &self,
         since: Timestamp,
         limit: usize,
@@ -365,7 +367,9 @@ impl WaitStore for SqlStore {
         .await
     }
 
-    async fn next_cleanup(
+    /// Returns the cleanup that runs next among those of `ended_task` and its descendants. Only the
+    /// cleanups of the owner of `waiting_task` count.
+    pub async fn next_cleanup(
         &self,
         ended_task: TaskId,
         waiting_task: TaskId,
@@ -376,7 +380,9 @@ impl WaitStore for SqlStore {
         .await
     }
 
-    async fn cleanup_progress(
+    /// Returns how far the cleanups of `tasks`, and then the undos of their descendants, have come. If
+    /// `needs_undos` is false, a failed undo counts as ended.
+    pub async fn cleanup_progress(
         &self,
         tasks: Vec<TaskId>,
         needs_undos: bool,
@@ -390,14 +396,17 @@ impl WaitStore for SqlStore {
             .await
     }
 
-    async fn separately_retried_descendant(&self, task: TaskId) -> StoreResult<Option<TaskId>> {
+    /// After a task's parent has ended, a client can still retry that task on its own. Given the
+    /// ended task `task`, this looks for a descendant that is open again because of such a retry.
+    pub async fn separately_retried_descendant(&self, task: TaskId) -> StoreResult<Option<TaskId>> {
         self.read(transaction!(|sql| {
             retry_overlaps::separately_retried_descendant(sql, task).await
         }))
         .await
     }
 
-    async fn open_children_in(
+    /// Returns up to `limit` open descendants of a conversation's turns.
+    pub async fn open_children_in(
         &self,
         conversation: ConversationId,
         limit: usize,
@@ -416,7 +425,7 @@ impl WaitStore for SqlStore {
             .await
     }
 
-    async fn message_id_of_turn(&self, task: TaskId) -> StoreResult<Option<String>> {
+    pub async fn message_id_of_turn(&self, task: TaskId) -> StoreResult<Option<String>> {
         let query = "SELECT message_id FROM turns WHERE task = ?1";
         self.read(transaction!(|sql| sql
             .one(query, &values![task], |row| row.take())
@@ -424,7 +433,12 @@ impl WaitStore for SqlStore {
             .await
     }
 
-    async fn retained_child_output(&self, task: TaskId) -> StoreResult<Option<AssembledOutput>> {
+    /// Returns the saved output of a child task. The output is saved as complete parts when the
+    /// child's chunks expire, in case the parent still needs it.
+    pub async fn retained_child_output(
+        &self,
+        task: TaskId,
+    ) -> StoreResult<Option<AssembledOutput>> {
         let query = "SELECT task, parts, last_seq FROM turn_parts WHERE task = ?1";
         let read = |row: &mut Row<'_>| {
             let damage = Damage::for_task("turn_parts", row.take()?);
@@ -443,22 +457,32 @@ impl WaitStore for SqlStore {
             .await
     }
 
-    async fn server_parts(&self, task: TaskId, after: u32) -> StoreResult<Vec<ServerPart>> {
+    /// Returns the output parts that the server itself has written for an open task, skipping the
+    /// first `after` parts.
+    pub async fn server_parts(&self, task: TaskId, after: u32) -> StoreResult<Vec<ServerPart>> {
         self.read_shared(transaction!(|sql| server_parts(sql, task, after).await))
             .await
     }
 
-    async fn worker_checkpoint(&self, task: TaskId) -> StoreResult<Option<Checkpoint>> {
+    /// Returns a task's newest checkpoint, even if the task's client may not see it.
+    pub async fn worker_checkpoint(&self, task: TaskId) -> StoreResult<Option<Checkpoint>> {
         self.read(transaction!(|sql| checkpoint(sql, task).await))
             .await
     }
 
-    async fn unfinished_order(&self, parent: TaskId) -> StoreResult<Option<TaskId>> {
+    /// Returns a hiring or handoff among the children of an ended task that was cancelled or is
+    /// still open, and has not been retried. A declined handoff does not count.
+    pub async fn unfinished_order(&self, parent: TaskId) -> StoreResult<Option<TaskId>> {
         self.read(transaction!(|sql| unfinished_order(sql, parent).await))
             .await
     }
 
-    async fn children_among(&self, parent: TaskId, tasks: Vec<TaskId>) -> StoreResult<Vec<TaskId>> {
+    /// Filters `tasks` to the children of `parent`.
+    pub async fn children_among(
+        &self,
+        parent: TaskId,
+        tasks: Vec<TaskId>,
+    ) -> StoreResult<Vec<TaskId>> {
         self.read_shared(transaction!(|sql| children_among(sql, parent, &tasks).await))
             .await
     }

@@ -9,7 +9,6 @@
 use std::collections::{HashMap, HashSet};
 
 use futures_util::future::BoxFuture;
-use muster_actors::ports::store::{FinishTask, ReassignTask, StoreError};
 use muster_protocol::base::idempotency::KEY_RETENTION_MS;
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::time::Timestamp;
@@ -21,8 +20,10 @@ use muster_protocol::tasks::record::{Task, TaskStatus};
 use super::jobs::{self, QueueWriteContext, locks, positions};
 use super::reads::{self, task};
 use super::{idempotency_keys, stream_output};
+use crate::StoreError;
 use crate::sql::{Sql, SqlFailure, values};
 use crate::tables::webhooks;
+use crate::types::{FinishTask, ReassignTask};
 
 /// Frees the idempotency key of a new task, if an older task has it and the key has expired.
 /// Returns that older task.

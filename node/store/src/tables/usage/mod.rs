@@ -18,8 +18,6 @@ pub mod uncounted;
 
 use std::sync::Arc;
 
-use async_trait::async_trait;
-use muster_actors::ports::store::{StoreResult, TaskUsageReport, UsageStore};
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::tasks::record::amounts::MeterAmounts;
@@ -30,11 +28,14 @@ use muster_protocol::usage::view::{TaskUsage, UsageQuery, UsageTotals};
 use crate::sql::locks::LockPolicy;
 use crate::sql::{Execution, Transaction, TypedExecution, transaction};
 use crate::tables::tasks::jobs::paid_budgets;
-use crate::{Backend, SqlStore};
+use crate::types::TaskUsageReport;
+use crate::{Backend, Store, StoreResult};
 
-#[async_trait]
-impl UsageStore for SqlStore {
-    async fn report_usage(
+impl Store {
+    /// Checks the reports in order, and adds their amounts to the totals of their tasks, budgets
+    /// and rules. A report fails with `Locked` if another transaction holds a lock that the report
+    /// needs.
+    pub async fn report_usage(
         &self,
         reports: Vec<TaskUsageReport>,
         now: Timestamp,
@@ -61,14 +62,21 @@ impl UsageStore for SqlStore {
         TypedExecution::new(execution).await
     }
 
-    async fn exceeded_budget(&self, task: Arc<Task>) -> StoreResult<Option<TreeBudget>> {
+    /// Checks the price of a new task against the budgets that apply to it. If a budget would be
+    /// exceeded, returns that budget, whose usage then includes the price.
+    ///
+    /// Each budget is configured either to fail or to wait when it is exceeded. If budgets of both
+    /// kinds would be exceeded, the returned budget is one that is configured to fail.
+    pub async fn exceeded_budget(&self, task: Arc<Task>) -> StoreResult<Option<TreeBudget>> {
         self.read(transaction!(
             |sql| paid_budgets::exceeded_by(sql, &task).await
         ))
         .await
     }
 
-    async fn task_usage(
+    /// Reads a task's usage, without filling in `budget`. Descendants are included only if
+    /// `with_tree` is set. `steps` has only the steps that the reader's side has reported.
+    pub async fn task_usage(
         &self,
         task: TaskId,
         with_tree: bool,
@@ -81,7 +89,8 @@ impl UsageStore for SqlStore {
             .await
     }
 
-    async fn usage_of_tagged_trees(&self, tag: [u8; 16]) -> StoreResult<MeterAmounts> {
+    /// Returns the combined usage of the tasks with this tag id and their descendants.
+    pub async fn usage_of_tagged_trees(&self, tag: [u8; 16]) -> StoreResult<MeterAmounts> {
         let roots = "id = ANY(ARRAY(SELECT task FROM task_tags WHERE tag = ?1))";
         self.read_scan(transaction!(|sql| sums::tree_totals(
             sql,
@@ -92,7 +101,10 @@ impl UsageStore for SqlStore {
             .await
     }
 
-    async fn usage_sums(
+    /// Adds up the usage of one owner's tasks, or of all tasks if `owner` is `None`. The owner is a
+    /// user, or an agent without a user. Fails with `LimitReached` if the result would have too
+    /// many rows.
+    pub async fn usage_sums(
         &self,
         owner: Option<[u8; 16]>,
         query: UsageQuery,
@@ -100,7 +112,13 @@ impl UsageStore for SqlStore {
         sums::grouped_totals(self, owner, query).await
     }
 
-    async fn purge_deleted_usage(&self, before: Timestamp, rows_max: usize) -> StoreResult<usize> {
+    /// Deletes up to `rows_max` of the hourly totals of deleted tasks that are older than `before`.
+    /// Returns the number deleted.
+    pub async fn purge_deleted_usage(
+        &self,
+        before: Timestamp,
+        rows_max: usize,
+    ) -> StoreResult<usize> {
         self.write(transaction!(
             |sql| deleted::purge(sql, before, rows_max).await
         ))

@@ -1,15 +1,14 @@
 //! A usage query adds up rows of `task_usage`. This module divides those rows into pages of bounded
 //! size, so that no single statement gets slower as the history grows.
 
-use muster_actors::ports::store::StoreResult;
 use muster_protocol::base::ids::{ConversationId, TaskId};
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::tasks::record::tags::{self, tag_id};
 use muster_protocol::tasks::selection::CommonTaskFilters;
 
-use crate::SqlStore;
 use crate::sql::{Sql, SqlFailure, Value, transaction, values};
 use crate::tables::tasks::selection::{self, Bind};
+use crate::{Store, StoreResult};
 
 const PAGE_ROWS: usize = 10_000;
 const PAGE_TASKS: usize = 1_000;
@@ -154,7 +153,7 @@ impl UsageScope {
     /// Returns pages that together contain all of the scope's rows that can match the selection.
     pub async fn pages(
         self,
-        store: &SqlStore,
+        store: &Store,
         selection: CommonTaskFilters,
     ) -> StoreResult<Vec<UsagePage>> {
         let has_tags =

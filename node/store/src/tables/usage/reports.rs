@@ -9,7 +9,6 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
 use futures_util::future::try_join3;
-use muster_actors::ports::store::{StoreError, StoreResult, TaskUsageReport};
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{TaskId, UserId};
 use muster_protocol::base::time::Timestamp;
@@ -28,6 +27,8 @@ use crate::sql::{CombinedWrites, Sql, SqlFailure, Value, values};
 use crate::tables::rules::RuleCache;
 use crate::tables::rules::limit_counters::{LimitCounterAccess, SHARED_ROWS};
 use crate::tables::tasks::columns::{WITHOUT_INPUT, read_task};
+use crate::types::TaskUsageReport;
+use crate::{StoreError, StoreResult};
 
 const TASKS: LockableRows = LockableRows {
     table: "tasks",

@@ -5,7 +5,6 @@
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 
-use muster_actors::ports::store::{StoreError, StoreResult};
 use muster_protocol::base::ids::{ConversationId, TaskId};
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::tasks::access::is_on_side;
@@ -18,9 +17,9 @@ use muster_protocol::usage::view::{TaskUsage, UsageQuery, UsageSum, UsageTotals}
 use super::exact_sum::{SUM, read_sum};
 use super::pages::{UsagePage, UsageScope};
 use super::{deleted, gaps};
-use crate::SqlStore;
 use crate::sql::{Dialect, Row, Sql, SqlFailure, Value, transaction, values};
 use crate::tables::tasks::{boundary, selection};
+use crate::{Store, StoreError, StoreResult};
 
 const SUMS_MAX: usize = 100_000;
 
@@ -177,7 +176,7 @@ type GroupedSums = BTreeMap<(i64, Option<String>), MeterAmounts>;
 /// Sums the usage of deleted tasks. Also returns whether some of that usage has lost the labels
 /// that the query needs.
 async fn deleted_totals(
-    store: &SqlStore,
+    store: &Store,
     owner: Option<[u8; 16]>,
     query: &UsageQuery,
 ) -> StoreResult<(GroupedSums, bool)> {
@@ -219,7 +218,7 @@ async fn deleted_totals(
 /// Answers a usage query for one owner, or for all owners. Each page is a separate read, so that
 /// other slow queries can run in between.
 pub async fn grouped_totals(
-    store: &SqlStore,
+    store: &Store,
     owner: Option<[u8; 16]>,
     query: UsageQuery,
 ) -> StoreResult<UsageTotals> {

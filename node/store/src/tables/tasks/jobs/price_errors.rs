@@ -6,11 +6,11 @@
 //! the handler starts another child before the refund, the handler gets a temporary error and can
 //! try again.
 
-use muster_actors::ports::store::StoreError;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::tasks::record::Task;
 
 use super::locks;
+use crate::StoreError;
 use crate::sql::{Sql, SqlFailure, values};
 
 /// The allowed difference between the clocks of two nodes. A node that marks a task as cancelled

@@ -11,7 +11,6 @@
 //! stored as the price, and `Task::charges` returns the amount charged so far. `Task::fixed_price`
 //! and `Task::refund` account for this.
 
-use muster_actors::ports::store::StoreError;
 use muster_protocol::base::amount::Amount;
 use muster_protocol::base::error_code::ErrorCode;
 use muster_protocol::tasks::lifecycle::job::Job;
@@ -20,6 +19,7 @@ use muster_protocol::tasks::record::amounts::PAID_METER;
 use muster_protocol::tasks::record::{Task, TaskStatus};
 
 use super::{paid_budgets, price_errors};
+use crate::StoreError;
 use crate::sql::{Sql, SqlFailure, values};
 
 /// The table `task_usage` has a row for each usage report and meter (a named counter). A task's

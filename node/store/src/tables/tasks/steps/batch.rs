@@ -6,7 +6,6 @@
 
 use std::collections::{HashMap, HashSet};
 
-use muster_actors::ports::store::TaskSteps;
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::queues::batch::Batch;
 use muster_protocol::step_records::record::{StepKind, StepStatus};
@@ -15,6 +14,7 @@ use muster_protocol::tasks::lifecycle::job::Job;
 
 use crate::append::steps::{self, hash_of};
 use crate::sql::{Row, Sql, SqlFailure, Value, values};
+use crate::types::TaskSteps;
 
 /// Loads the data that the locked jobs (queued tasks) need for the batch's events. One part is the
 /// older answers. The other is a summary of a task's steps, which is needed if an event may end the

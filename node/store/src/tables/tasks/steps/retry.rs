@@ -2,10 +2,10 @@
 //! a new task that continues a failed or cancelled one. The copies get the attempt number 0, which
 //! marks a record as inherited.
 
-use muster_actors::ports::store::StoreError;
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::tasks::steps::retry::InheritedRecords;
 
+use crate::StoreError;
 use crate::sql::{Sql, SqlFailure, Value};
 
 const COPIED_COLUMNS: &str = "number, revision, kind, status, parent, tries, started_at, ended_at, began, end_order, child, former_child, \
