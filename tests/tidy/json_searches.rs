@@ -1,9 +1,7 @@
-//! Users' text is embedded in stored JSON, so a text search in that JSON can match by accident. One
-//! module owns all such searches, and lets the parsed document decide.
+//! Users' text is embedded in stored JSON, so a text search in that JSON can match by accident. A
+//! fact that a query needs is a column.
 
 use crate::{none, sources, without_tests};
-
-const OWNING_FILE: &str = "node/store/src/tables/json_markers.rs";
 
 const SQL_SEARCHES: [&str; 9] = [
     "strpos(",
@@ -36,14 +34,11 @@ const PLAIN_TEXT_SEARCHES: [&str; 3] = [
 ];
 
 #[test]
-fn only_one_module_searches_stored_json_as_text() {
-    let sources = sources();
-    assert!(sources.iter().any(|(path, _)| path == OWNING_FILE));
-
+fn no_query_searches_stored_json_as_text() {
     let mut problems = Vec::new();
-    for (path, text) in &sources {
+    for (path, text) in &sources() {
         let is_test = path.contains("/tests") || path.contains("/conformance/");
-        if is_test || path == OWNING_FILE || !path.starts_with("node/store/") {
+        if is_test || !path.starts_with("node/store/") {
             continue;
         }
 
@@ -56,5 +51,5 @@ fn only_one_module_searches_stored_json_as_text() {
         }
     }
 
-    none("text searches that belong in json_markers.rs", &problems);
+    none("searches in the text of stored JSON", &problems);
 }

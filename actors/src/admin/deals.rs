@@ -51,7 +51,7 @@ impl Admin {
             (Some(task), _) => vec![task],
             (None, Some(agreement)) => {
                 let _lock = self.lock_queries(user).await;
-                self.core.store.agreement_tasks(agreement.clone()).await?
+                self.core.store.agreement_tasks(agreement.id).await?
             }
             (None, None) => Vec::new(),
         };

@@ -110,6 +110,7 @@ pub const TABLES: &[CatalogTable] = &[
     table("staff_tokens", &[Never], NotCounted),
     table("revocations", &[Never], NotCounted),
     table("agent_capabilities", &[WithAccount("capability, agent", OF_AGENT)], NotCounted),
+    table("agent_viewers", &[WithAccount("agent, viewer", OF_AGENT)], NotCounted),
     table("input_schemas", &[WithAccount("agent, folded", OF_AGENT)],
         PerAgent("agent", &["document"])),
     table("former_public_keys", &[WithAccount("agent, replaced_at", OF_AGENT)],

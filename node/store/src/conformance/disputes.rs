@@ -14,7 +14,7 @@ use muster_protocol::tasks::record::queue_record::QueueRecord;
 use muster_protocol::tasks::record::{Task, TaskOutcome};
 use muster_protocol::tasks::refunds::PaymentAction;
 
-use super::json_markers::add_turn;
+use super::decoys::add_turn;
 use super::ledger::{amount, credit};
 use super::{add_agent, at, task};
 use crate::{Store, StoreResult};

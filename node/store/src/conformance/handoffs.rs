@@ -14,7 +14,7 @@ use muster_protocol::tasks::record::payment::{EscrowState, Payment};
 use muster_protocol::tasks::record::queue_record::QueueRecord;
 use muster_protocol::tasks::record::{Task, TaskOutcome, TaskStatus};
 
-use super::json_markers::{add_turn, cancel};
+use super::decoys::{add_turn, cancel};
 use super::streams::chunk;
 use super::{add_agent, agent, append, append_of, at, entropy, ledger, task};
 use crate::types::{

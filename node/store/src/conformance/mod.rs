@@ -6,13 +6,13 @@ mod analytics;
 mod app_history;
 mod apps;
 mod audiences;
+pub(crate) mod decoys;
 mod disputes;
 mod events;
 mod handoffs;
 mod hosted;
 mod idempotency;
 mod interventions;
-mod json_markers;
 mod ledger;
 mod makers;
 mod messages;
@@ -326,7 +326,7 @@ macro_rules! conformance_of {
             stalls: a_stall_is_noted_once_and_ends_with_its_task;
             events: an_event_wakes_its_task_whichever_of_it_and_the_parking_is_first,
                 events_at_once_are_numbered_without_a_gap_and_once_for_each_key, urls_keys_and_events_follow_a_retry;
-            json_markers: markers_match_the_records_that_have_their_fact, decoys_are_not_listed_as_asking_a_question,
+            decoys: decoys_are_not_listed_as_asking_a_question,
                 a_bulk_cancellation_spares_cleanups_but_not_decoys, failed_decoys_can_be_retried,
                 the_stall_sweep_finds_decoys_behind_paused_tasks, cancelled_decoys_receive_no_events,
                 decoys_are_not_listed_as_parked, decoys_are_not_taken_for_retries,

@@ -189,6 +189,11 @@ pub(super) const STORE_MIGRATIONS: &[Migration] = &[
     stopping!("95_event_tags"),
     stopping!("96_task_holds"),
     stopping!("97_descendant_undos"),
+    stopping!("98_queried_facts"),
+    rewrite("task_flags", &rewrites::task_flags::REWRITE),
+    rewrite("cancelling_jobs", &rewrites::queried_facts::OF_JOBS),
+    rewrite("own_offers", &rewrites::queried_facts::OF_NEGOTIATIONS),
+    rewrite("agent_viewers", &rewrites::queried_facts::OF_AGENTS),
 ];
 
 /// Migrations of the embedded analytics database, which is a separate file.

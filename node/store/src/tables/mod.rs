@@ -9,7 +9,7 @@
 //! The modules form layers, listed here from the bottom up. A module uses only those that are named
 //! before it, and `tests/tidy/cycles.rs` forbids cycles.
 //!
-//! 1. Helpers and tables that depend on no subject: `json_markers`, `lists`, `owners`,
+//! 1. Helpers and tables that depend on no subject: `lists`, `owners`,
 //!    `row_counts`, `idempotency`, `files`, `deadlines`, `losses` and `restores`.
 //! 2. Tables that a task's transaction also writes: `webhooks`, `agents` and `money`.
 //! 3. `tasks`.
@@ -33,7 +33,6 @@ mod erasure;
 mod files;
 pub(crate) mod hosted;
 pub(crate) mod idempotency;
-pub(crate) mod json_markers;
 pub(crate) mod lists;
 mod losses;
 pub(crate) mod messages;

@@ -15,7 +15,7 @@ use super::agents;
 use super::deals::waits;
 use crate::sql::pages::{build_page, id_upper_bound, page_rows, saturating_i64};
 use crate::sql::{Row, Sql, SqlFailure, Value, transaction, values};
-use crate::tables::{json_markers, webhooks};
+use crate::tables::webhooks;
 use crate::types::{DealWrites, PageRequest, ROW_BYTES, ResultPage};
 use crate::{Store, StoreError, StoreResult};
 
@@ -368,17 +368,10 @@ impl Store {
         since: Timestamp,
     ) -> StoreResult<Option<Team>> {
         // An owner has a bounded number of teams, so the search needs no index.
-        let query = format!(
-            "SELECT body FROM teams WHERE owner = ?1 AND id >= ?2 AND {}",
-            json_markers::preselect_bytes("body", "?3")
-        );
+        let query = "SELECT body FROM teams WHERE owner = ?1 AND id >= ?2";
         self.read(transaction!(|sql| {
-            let values = values![
-                owner,
-                TeamId::new(since, [0; 10]),
-                json_markers::like_pattern(&json_markers::creation_key_marker(key))
-            ];
-            let teams: Vec<Team> = sql.many(&query, &values, |row| row.document()).await?;
+            let values = values![owner, TeamId::new(since, [0; 10])];
+            let teams: Vec<Team> = sql.many(query, &values, |row| row.document()).await?;
             Ok(teams
                 .into_iter()
                 .find(|team| team.create_key_hash == Some(key)))

@@ -39,8 +39,7 @@ pub struct TaskFilter {
     pub client_owner: Option<UserId>,
     /// Matches the client of the task or of its top-level ancestor.
     pub tree_client: Option<AgentId>,
-    /// Matches the tasks that have an open question for their owner. The match is approximate, and
-    /// may include a few other tasks.
+    /// Matches the tasks that have an open question for their owner.
     pub asks_owner: bool,
     /// Whether a provider's list of pending tasks includes those that it cannot start yet, such as
     /// parked tasks.

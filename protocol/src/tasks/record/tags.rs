@@ -41,6 +41,12 @@ pub const ASKED_PROVIDER: &str = " asked";
 pub const RETURNED_MESSAGE: &str = " returned";
 /// An internal tag for the cleanups that have failed. Its value is empty.
 pub const FAILED_CLEANUP: &str = " failed cleanup";
+/// An internal tag for the tasks that were created with an agreement. Its value is the agreement's
+/// id.
+pub const AGREEMENT: &str = " agreement";
+/// An internal tag for the tasks that have waited after a worker had run them. Its value is the id
+/// of an agent that ran the task, or that the task names as an allowed worker.
+pub const PARKED_FOR: &str = " parked for";
 
 const TAGS_MAX: usize = 8;
 const NAME_CHARS_MAX: usize = 64;

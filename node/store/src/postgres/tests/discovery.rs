@@ -26,7 +26,7 @@ async fn a_capability_is_looked_up_by_an_index() {
     let plans = pool(&store).read(|c| async move {
         let mut plans = Vec::new();
         for sort_by in [SortBy::Reputation, SortBy::Price, SortBy::Name] {
-            let mut values = vec![Value::Null, Value::Null, Value::Null];
+            let mut values = vec![Value::Null, Value::Null];
             values.extend(values!["C77", "c77", 0.0_f64, 0_i64, i64::MAX]);
             values.extend([Value::Ids(Vec::new()), Value::Int(9)]);
             plans.push(plan(&c, &search::best_sellers_query(sort_by), &values).await);

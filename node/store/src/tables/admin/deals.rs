@@ -5,21 +5,17 @@
 use muster_protocol::admin::map::MapLine;
 use muster_protocol::admin::stored::{StoredRow, TeamRow};
 use muster_protocol::base::amount::Amount;
-use muster_protocol::base::ids::{TaskId, UserId};
+use muster_protocol::base::ids::{AgreementId, TaskId, UserId};
 use muster_protocol::base::time::Timestamp;
-use muster_protocol::money::negotiation::agreement::Agreement;
+use muster_protocol::tasks::record::tags::{AGREEMENT, tag_id};
 use muster_protocol::teams::Team;
 
 use super::select::{AdminSelect, SortColumn};
 use super::{AdminPageResult, payments};
-use crate::sql::{Row, Sql, SqlFailure};
-use crate::tables::json_markers;
+use crate::sql::{Row, Sql, SqlFailure, values};
 use crate::tables::money::stranded::ACCOUNTS_WITH_MONEY;
 use crate::tables::tasks::selection::first_id_at;
 use crate::types::{AdminQuery, COUNTED_MAX};
-
-/// The node that creates a task may have a slower clock than the node that made its agreement.
-const CLOCK_MARGIN_MS: i64 = 5_000;
 
 pub async fn teams(sql: &Sql<'_>, query: &AdminQuery) -> AdminPageResult {
     let mut select = AdminSelect::from("teams t");
@@ -49,32 +45,14 @@ pub async fn teams(sql: &Sql<'_>, query: &AdminQuery) -> AdminPageResult {
         .await
 }
 
-/// Only a task's record names its agreement, so this searches the buyer's next tasks.
 pub async fn agreement_tasks(
     sql: &Sql<'_>,
-    agreement: &Agreement,
+    agreement: AgreementId,
 ) -> Result<Vec<TaskId>, SqlFailure> {
-    let first_id = first_id_at(agreement.created_at.plus_ms(-CLOCK_MARGIN_MS));
-    let list = format!(
-        "SELECT id, queue FROM (
-            SELECT id, queue FROM tasks INDEXED BY tasks_by_client WHERE client = ?1 AND id >= ?2 ORDER BY id LIMIT {COUNTED_MAX}
-        ) AS later WHERE {} ORDER BY id DESC",
-        json_markers::preselect("queue", "?3")
-    );
-
-    let read_if_match = |row: &mut Row<'_>| {
-        let id: TaskId = row.take()?;
-        let record = json_markers::parse_record(row.cell()?)?;
-        let is_match = record.is_some_and(|record| record.agreement == Some(agreement.id));
-        Ok(is_match.then_some(id))
-    };
-    let values = [
-        agreement.client.into(),
-        first_id,
-        agreement.id.to_string().into(),
-    ];
-    let candidates = sql.many_with(&list, &values, read_if_match).await?;
-    Ok(candidates.into_iter().flatten().collect())
+    let query = "SELECT task FROM task_tags WHERE tag = ?1 ORDER BY tag DESC, task DESC LIMIT ?2";
+    let tag = tag_id(AGREEMENT, &agreement.to_string());
+    sql.many(query, &values![tag, COUNTED_MAX], |row| row.take())
+        .await
 }
 
 pub async fn payments_since(

@@ -12,10 +12,10 @@ use muster_protocol::tasks::record::{error_reason, error_type, underlying_error}
 
 use super::select::paginate_in_memory;
 use super::{AdminPageResult, task_history};
-use crate::sql::{Row, Sql, SqlFailure, Value};
+use crate::sql::{Row, Sql, SqlFailure, Value, values};
 use crate::tables::tasks::damaged;
-use crate::tables::tasks::lists::{RecordFilteredList, TaskListBuilder};
-use crate::tables::tasks::selection::{NOT_ERASED, can_be_retried};
+use crate::tables::tasks::lists::TaskListBuilder;
+use crate::tables::tasks::selection::can_be_retried;
 use crate::types::{AdminQuery, ResultPage};
 
 /// Only this many of the newest failed tasks are grouped.
@@ -47,9 +47,12 @@ pub async fn failures(
     let mut list = task_history::matching_tasks(sql, tasks, &query.filter).await?;
     list.statuses(&["failed"]);
     list.and(&can_be_retried("tasks"));
-    // Skip the tasks whose content has been erased, because they cannot be retried.
-    let ids = RecordFilteredList::new(list, vec![NOT_ERASED])
-        .newest_ids(sql, None, TASKS_MAX)
+    let list = list.build("tasks", "id");
+    let (cursor, offset) = ([0xFF_u8; 16], 0_u8);
+    let mut parameters = list.values;
+    parameters.extend(values![cursor, TASKS_MAX, offset]);
+    let ids = sql
+        .many(&list.page_query, &parameters, |row| row.take())
         .await?;
 
     let select_errors =

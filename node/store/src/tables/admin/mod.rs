@@ -24,10 +24,9 @@ use muster_protocol::admin::map::MapLine;
 use muster_protocol::admin::stored::{InstanceRow, StoredRow};
 use muster_protocol::admin::{AgentRef, Backlog, ListFilter, StoredList};
 use muster_protocol::base::amount::Amount;
-use muster_protocol::base::ids::{AgentId, TaskId, UserId};
+use muster_protocol::base::ids::{AgentId, AgreementId, TaskId, UserId};
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::hosted::names::InstanceKey;
-use muster_protocol::money::negotiation::agreement::Agreement;
 use muster_protocol::reports::backlog::{BacklogCounts, HeldGroup, QueueLoad};
 
 use super::tasks::lists::TaskListBuilder;
@@ -174,11 +173,10 @@ impl Store {
             .await
     }
 
-    /// Finds the tasks that were created with an agreement, newest first. Only the buyer's next
-    /// 10,000 tasks after the agreement are examined.
-    pub async fn agreement_tasks(&self, agreement: Agreement) -> StoreResult<Vec<TaskId>> {
+    /// Finds the tasks that were created with an agreement, newest first.
+    pub async fn agreement_tasks(&self, agreement: AgreementId) -> StoreResult<Vec<TaskId>> {
         self.read_list(transaction!(
-            |sql| deals::agreement_tasks(sql, &agreement).await
+            |sql| deals::agreement_tasks(sql, agreement).await
         ))
         .await
     }

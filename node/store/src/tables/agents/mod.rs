@@ -152,6 +152,7 @@ pub async fn create_agent(
 
     sql.execute(&insert, &values).await?;
     insert_capabilities(sql, agent).await?;
+    insert_viewers(sql, agent).await?;
     insert_credential(sql, key, hash).await
 }
 
@@ -172,6 +173,19 @@ async fn insert_capabilities(sql: &Sql<'_>, agent: &Agent) -> Result<(), SqlFail
     )
     .await?;
     Ok(())
+}
+
+/// Indexes the agents that `visible_to` lists.
+async fn insert_viewers(sql: &Sql<'_>, agent: &Agent) -> Result<(), SqlFailure> {
+    let AgentAudience::Listed(viewers) = &agent.visible_to else {
+        return Ok(());
+    };
+    let rows: Vec<_> = viewers
+        .iter()
+        .map(|viewer| Vec::from(values![agent.id, *viewer]))
+        .collect();
+    let insert = "INSERT INTO agent_viewers (agent, viewer) VALUES (?1, ?2) ON CONFLICT DO NOTHING";
+    sql.execute_for_each(insert, &rows).await.map(drop)
 }
 
 /// Locks an agent's row, so that only one transaction at a time changes the agent's resources.
@@ -333,6 +347,12 @@ pub async fn update_agent(
 
     if updated.has_just_removed_handler() {
         departures::record(sql, updated).await?;
+    }
+
+    if previous.visible_to != updated.visible_to {
+        let delete = "DELETE FROM agent_viewers WHERE agent = ?1";
+        sql.execute(delete, &values![previous.id]).await?;
+        insert_viewers(sql, updated).await?;
     }
 
     let has_new_prices = previous.handlers != updated.handlers

@@ -17,7 +17,6 @@ use muster_protocol::base::ids::AgentId;
 
 use super::{COLUMNS, read_agent};
 use crate::sql::{Row, Sql, SqlFailure, Value, values};
-use crate::tables::json_markers;
 use crate::types::Seller;
 
 /// The stored price of a metered capability.
@@ -29,24 +28,10 @@ pub(super) fn stored_price(agent: &Agent, capability: &str) -> i64 {
         .map_or(METERED, Amount::micros)
 }
 
-/// Returns the condition that an agent is active, and that the viewer may see it. The condition uses
-/// the parameters `?1` to `?3`, whose values come from [`viewer_values`].
-fn is_listed_for_viewer() -> String {
-    // `visible_to` is a JSON list of who may see the agent. This condition searches the list's text
-    // for the viewer's id.
-    let may_list_viewer = json_markers::preselect("visible_to", "?3");
-    format!(
-        "status = 'active' AND (visible_to = 'everybody' OR id = ?1 OR owner = ?2 OR {may_list_viewer})"
-    )
-}
-
-fn viewer_values(viewer: &Viewer) -> Vec<Value<'static>> {
-    Vec::from(values![
-        viewer.agent,
-        viewer.owner,
-        viewer.agent.map(|agent| agent.to_string())
-    ])
-}
+/// The condition that an agent is active, and that the viewer may see it. `?1` is the viewing agent,
+/// and `?2` is its owner.
+const IS_LISTED: &str = "status = 'active' AND (visible_to = 'everybody' OR id = ?1 OR owner = ?2
+    OR (SELECT 1 FROM agent_viewers v WHERE v.agent = agents.id AND v.viewer = ?1) IS NOT NULL)";
 
 /// Builds the query for the best sellers.
 pub fn best_sellers_query(sort_by: SortBy) -> String {
@@ -57,18 +42,17 @@ pub fn best_sellers_query(sort_by: SortBy) -> String {
     };
     // Most sellers spell the capability as the search does, and their rows need no grouping. The
     // second query adds one row for each of the other sellers, which may list several spellings.
-    let offered = "SELECT agent, price FROM agent_capabilities WHERE capability = ?4
+    let offered = "SELECT agent, price FROM agent_capabilities WHERE capability = ?3
          UNION ALL
-         SELECT agent, max(price) FROM agent_capabilities AS other WHERE folded = ?5 AND capability <> ?4
-           AND NOT EXISTS (SELECT 1 FROM agent_capabilities WHERE capability = ?4 AND agent = other.agent)
+         SELECT agent, max(price) FROM agent_capabilities AS other WHERE folded = ?4 AND capability <> ?3
+           AND NOT EXISTS (SELECT 1 FROM agent_capabilities WHERE capability = ?3 AND agent = other.agent)
          GROUP BY agent";
     // On SQLite, `CROSS JOIN` makes the query start from the capability's indexes.
     format!(
         "SELECT id, owner, name, reputation, price FROM ({offered}) AS offered CROSS JOIN agents
-         WHERE id = offered.agent AND {}
-           AND reputation >= ?6 AND price BETWEEN ?7 AND ?8 AND id <> ALL(?9)
-         ORDER BY {order} LIMIT ?10",
-        is_listed_for_viewer()
+         WHERE id = offered.agent AND {IS_LISTED}
+           AND reputation >= ?5 AND price BETWEEN ?6 AND ?7 AND id <> ALL(?8)
+         ORDER BY {order} LIMIT ?9"
     )
 }
 
@@ -95,8 +79,9 @@ pub async fn sellers(
     } else {
         filters.min_price.map_or(0, Amount::micros)
     };
-    let mut values = viewer_values(viewer);
-    values.extend(values![
+    let values = values![
+        viewer.agent,
+        viewer.owner,
         capability.to_owned(),
         normalized(capability),
         filters.min_reputation.unwrap_or(f64::MIN),
@@ -104,7 +89,7 @@ pub async fn sellers(
         filters.max_price.map_or(i64::MAX, Amount::micros),
         Value::ids(except.iter().copied()),
         limit,
-    ]);
+    ];
 
     let read_seller = |row: &mut Row<'_>| {
         Ok(Seller {
@@ -127,15 +112,12 @@ pub async fn find_agents(
     except: &HashSet<AgentId>,
     limit: usize,
 ) -> Result<Vec<Agent>, SqlFailure> {
-    let mut agents = if query.capability.is_some() {
-        let sellers = sellers(sql, query, viewer, except, limit).await?;
-        read_best_sellers(sql, query, &sellers, limit).await?
-    } else {
-        find_by_base_price(sql, query, viewer, except, limit).await?
-    };
-
-    // The SQL only searched the text of `visible_to` for the viewer's id, so check the parsed value
-    // too. The text contains nothing but ids, so this check should not remove any agent.
+    if query.capability.is_none() {
+        return find_by_base_price(sql, query, viewer, except, limit).await;
+    }
+    let sellers = sellers(sql, query, viewer, except, limit).await?;
+    let mut agents = read_best_sellers(sql, query, &sellers, limit).await?;
+    // An agent may have been hidden between the two queries.
     agents.retain(|agent| agent.visible_to.includes(agent.id, agent.owner, viewer));
     Ok(agents)
 }
@@ -191,22 +173,22 @@ async fn find_by_base_price(
         SortBy::Name => "name, id",
     };
     let statement = format!(
-        "SELECT {} FROM agents WHERE {}
-           AND reputation >= ?4 AND base_price >= ?5 AND base_price <= ?6 AND id <> ALL(?7)
-         ORDER BY {order} LIMIT ?8",
-        *COLUMNS,
-        is_listed_for_viewer()
+        "SELECT {} FROM agents WHERE {IS_LISTED}
+           AND reputation >= ?3 AND base_price >= ?4 AND base_price <= ?5 AND id <> ALL(?6)
+         ORDER BY {order} LIMIT ?7",
+        *COLUMNS
     );
 
     let filters = query.filters.clone().unwrap_or_default();
-    let mut values = viewer_values(viewer);
-    values.extend(values![
+    let values = values![
+        viewer.agent,
+        viewer.owner,
         filters.min_reputation.unwrap_or(f64::MIN),
         filters.min_price.map_or(Value::Int(0), Into::into),
         filters.max_price.map_or(Value::Int(i64::MAX), Into::into),
         Value::ids(except.iter().copied()),
         limit,
-    ]);
+    ];
     sql.many(&statement, &values, read_agent).await
 }
 
@@ -218,7 +200,7 @@ mod tests {
     #[test]
     fn a_capability_and_its_sellers_are_looked_up_by_indexes() {
         for sort_by in [SortBy::Reputation, SortBy::Price, SortBy::Name] {
-            let plan = plan(&best_sellers_query(sort_by), 10).join("\n");
+            let plan = plan(&best_sellers_query(sort_by), 9).join("\n");
             for index in [
                 "capabilities_by_folded (folded=?)",
                 "(capability=?)",

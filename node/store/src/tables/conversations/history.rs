@@ -23,9 +23,9 @@ use crate::StoreError;
 use crate::damage::Damage;
 use crate::sql::pages::placeholders;
 use crate::sql::{Row, Sql, SqlFailure, Value, values};
-use crate::tables::json_markers::TaskMarker;
 use crate::tables::tasks::columns::{ALL_COLUMNS, WITHOUT_INPUT, read_task};
-use crate::tables::tasks::damaged::{self, LOST_PARTS};
+use crate::tables::tasks::damaged::LOST_PARTS;
+use crate::tables::tasks::flags::TaskFlag;
 use crate::tables::tasks::{reads, retries, stream_output, task_messages};
 use crate::types::{HistoryRequest, ResultPage, StoredTurn};
 
@@ -342,11 +342,11 @@ pub async fn save_needed_folds(sql: &Sql<'_>, ids: &[TaskId]) -> Result<(), SqlF
     // The query only finds candidates, and `save_fold_if_needed` makes the final decision. A child
     // task whose result is its stream has the JSON output `null`. The query finds such tasks
     // cheaply by looking for outputs that are four bytes long.
-    let may_wake_parent = TaskMarker::WakesParent.preselect("queue");
+    let wakes_parent = TaskFlag::WakesParent.is_set("t");
     let query = format!(
         "SELECT {} FROM tasks t WHERE id = ANY(?1) AND (SELECT 1 FROM turn_parts WHERE task = t.id) IS NULL
          AND ((SELECT 1 FROM turns WHERE task = t.id) IS NOT NULL OR status = 'completed'
-             AND (octet_length(output) = 4 OR {may_wake_parent})
+             AND (octet_length(output) = 4 OR {wakes_parent})
              AND (SELECT p.status FROM tasks p WHERE p.id = t.parent) <> 'completed')",
         *WITHOUT_INPUT
     );
@@ -415,29 +415,21 @@ pub(super) async fn last_user_turn(
     sql: &Sql<'_>,
     task: TaskId,
 ) -> Result<Option<Task>, SqlFailure> {
-    // The query walks back through the turns until it reaches one that does not look like an
-    // instruction. It judges this by a text search in the turn's JSON record (the column `queue`).
-    // That search can match a user's text by accident, so the records are parsed afterwards to make
-    // the final choice.
+    let is_instruction = format!(
+        "(SELECT {} FROM tasks WHERE tasks.id = path.id)",
+        TaskFlag::Instruction.is_set("tasks")
+    );
     let query = format!(
         "WITH RECURSIVE path (id, distance) AS (SELECT ?1::uuid, 1::bigint UNION ALL
         SELECT (SELECT previous FROM turns WHERE task = path.id), distance + 1 FROM path
-        WHERE distance < ?2 AND (SELECT {} FROM tasks WHERE tasks.id = path.id))
-        SELECT id, (SELECT queue FROM tasks WHERE tasks.id = path.id) FROM path WHERE id IS NOT NULL ORDER BY distance",
-        TaskMarker::Instruction.preselect("queue")
+        WHERE distance < ?2 AND {is_instruction})
+        SELECT id FROM path WHERE NOT {is_instruction}"
     );
-    let read = |row: &mut Row<'_>| {
-        let id = row.take()?;
-        let record = damaged::read_queue_record(row.cell()?, id, TaskLinks::default())?;
-        Ok(record
-            .is_none_or(|record| !record.is_instruction)
-            .then_some(id))
-    };
 
-    let turn_ids = sql
-        .many(&query, &values![task, SEARCHED_TURNS_MAX], read)
-        .await?;
-    match turn_ids.into_iter().flatten().next() {
+    match sql
+        .optional(&query, &values![task, SEARCHED_TURNS_MAX], |row| row.take())
+        .await?
+    {
         Some(id) => reads::without_input(sql, id).await.map(Some),
         None => Ok(None),
     }
@@ -449,18 +441,11 @@ pub(super) async fn instructions_among(
     turns: Vec<TaskId>,
 ) -> Result<Vec<TaskId>, SqlFailure> {
     let query = format!(
-        "SELECT id, queue FROM tasks WHERE id = ANY(?1) AND {}",
-        TaskMarker::Instruction.preselect("queue")
+        "SELECT id FROM tasks WHERE id = ANY(?1) AND {}",
+        TaskFlag::Instruction.is_set("tasks")
     );
-    let read_if_instruction = |row: &mut Row<'_>| {
-        let id: TaskId = row.take()?;
-        Ok(TaskMarker::Instruction.holds_in(row.cell()?)?.then_some(id))
-    };
-
-    let rows = sql
-        .many(&query, &[Value::ids(turns)], read_if_instruction)
-        .await?;
-    Ok(rows.into_iter().flatten().collect())
+    sql.many(&query, &[Value::ids(turns)], |row| row.take())
+        .await
 }
 
 /// Returns the turn that should follow the new retry of `turn`, so that the rest of the
@@ -480,17 +465,12 @@ pub(super) async fn first_follower(
         .pop()
         .ok_or(StoreError::NotFound)?;
     let query = format!(
-        "{PATH} SELECT id, (SELECT {} FROM tasks WHERE tasks.id = path.id), (SELECT {} FROM tasks WHERE tasks.id = path.id)
+        "{PATH} SELECT id, coalesce((SELECT {} OR {} FROM tasks WHERE tasks.id = path.id), false)
         FROM path WHERE id IS NOT NULL ORDER BY distance DESC",
-        TaskMarker::Instruction.select_record_if_marked("queue"),
-        TaskMarker::FollowUp.select_record_if_marked("queue")
+        TaskFlag::Instruction.is_set("tasks"),
+        TaskFlag::FollowUp.is_set("tasks")
     );
-    let read_turn = |row: &mut Row<'_>| {
-        let id: TaskId = row.take()?;
-        let is_instruction = TaskMarker::Instruction.holds_in(row.cell()?)?;
-        let is_follow_up = TaskMarker::FollowUp.holds_in(row.cell()?)?;
-        Ok((id, is_instruction || is_follow_up))
-    };
+    let read_turn = |row: &mut Row<'_>| Ok((row.take::<TaskId>()?, row.take::<bool>()?));
 
     let distance = head.depth.saturating_sub(turn_entry.position.depth);
     let path = sql

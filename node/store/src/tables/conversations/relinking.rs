@@ -15,7 +15,7 @@ use muster_protocol::tasks::record::warnings::TaskWarning;
 
 use super::{UPDATE, erasure, history, lock, update_values};
 use crate::sql::{Sql, SqlFailure, values};
-use crate::tables::tasks::{erased_keys, reads};
+use crate::tables::tasks::{erased_keys, flags, reads};
 use crate::types::TurnRemoval;
 
 /// Defines `later` as the turn `?1` and all turns that follow it.
@@ -220,11 +220,15 @@ async fn change_record(
     };
 
     change(&mut record);
-    let update =
-        "UPDATE tasks SET queue = ?2, conversation = ?3, updated_at = updated_at + 1 WHERE id = ?1";
+    let update = "UPDATE tasks SET queue = ?2, flags = ?3, conversation = ?4, updated_at = updated_at + 1 WHERE id = ?1";
     sql.execute(
         update,
-        &values![task, Json::from_value(&record), record.links.conversation],
+        &values![
+            task,
+            Json::from_value(&record),
+            flags::of(Some(&record)),
+            record.links.conversation
+        ],
     )
     .await
     .map(drop)

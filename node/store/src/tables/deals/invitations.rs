@@ -3,16 +3,14 @@
 //! small payments. `agent_a` opens the channel, and `agent_b` must accept it.
 //!
 //! The query runs whenever a client joins the topic `agent:<id>`. It is therefore a single
-//! statement that reads as little as possible, and that does not fail on a damaged record.
+//! statement that reads no documents.
 
 use std::sync::LazyLock;
 
 use muster_protocol::base::ids::AgentId;
 use muster_protocol::base::time::Timestamp;
-use muster_protocol::money::negotiation::NegotiationOffer;
 
 use crate::sql::{Row, SqlFailure, transaction, values};
-use crate::tables::json_markers;
 use crate::types::Invitation;
 use crate::{Store, StoreResult};
 
@@ -26,15 +24,8 @@ use crate::{Store, StoreResult};
 /// Channel statuses are tested with `<>` rather than `=`. With `=`, the planner might scan the
 /// index by status, which covers the channels of all agents.
 ///
-/// The result has three columns: a flag that is true for a payment channel, the id, and a
-/// negotiation's list of offers. The list is NULL unless this agent may have made one of the
-/// offers.
+/// The result has two columns: a flag that is true for a payment channel, and the id.
 static INVITATIONS_QUERY: LazyLock<String> = LazyLock::new(|| {
-    // This is only a text search for the agent's id in the JSON list of offers. `read_invitation`
-    // checks each match exactly.
-    let may_have_own_offer = json_markers::preselect("offers", "?4");
-    let has_no_own_offer = format!("NOT ({may_have_own_offer})");
-
     let by_turns = |other_agent: &str, deadline: &str| {
         let owner = format!(
             "coalesce((SELECT a.owner FROM agents a WHERE a.id = {other_agent}), {other_agent})"
@@ -47,15 +38,11 @@ static INVITATIONS_QUERY: LazyLock<String> = LazyLock::new(|| {
     let mut parts = Vec::new();
     for (role, other_role) in [("provider", "client"), ("client", "provider")] {
         let order = by_turns(other_role, "expires_at");
-        for (offers, condition) in [
-            ("NULL::text", &has_no_own_offer),
-            ("offers", &may_have_own_offer),
-        ] {
-            parts.push(format!(
-                "SELECT * FROM (SELECT false, id, {offers} FROM negotiations INDEXED BY negotiations_open_of_{role}
-                WHERE status = 'open' AND {role} = ?1 AND expires_at > ?2 AND {condition} ORDER BY {order} LIMIT ?3) AS part"
-            ));
-        }
+        parts.push(format!(
+            "SELECT * FROM (SELECT false, id FROM negotiations INDEXED BY negotiations_open_of_{role}
+            WHERE status = 'open' AND {role} = ?1 AND expires_at > ?2 AND {role}_has_offered = false
+            ORDER BY {order} LIMIT ?3) AS part"
+        ));
     }
 
     // Only the last of these groups holds channels that the agent has not agreed to.
@@ -66,7 +53,7 @@ static INVITATIONS_QUERY: LazyLock<String> = LazyLock::new(|| {
         ("agent_b", "open", offered_channels_order.as_str()),
     ] {
         parts.push(format!(
-            "SELECT * FROM (SELECT true, id, NULL::text FROM payment_channels
+            "SELECT * FROM (SELECT true, id FROM payment_channels
             WHERE {side} = ?1 AND due_at > ?2 AND status <> '{other_status}' ORDER BY {order} LIMIT ?3) AS part"
         ));
     }
@@ -74,21 +61,13 @@ static INVITATIONS_QUERY: LazyLock<String> = LazyLock::new(|| {
     parts.join(" UNION ALL ")
 });
 
-/// Reads a row of [`INVITATIONS_QUERY`]. A negotiation is left out once the agent has made an
-/// offer.
-fn read_invitation(row: &mut Row<'_>, agent: AgentId) -> Result<Option<Invitation>, SqlFailure> {
+fn read_invitation(row: &mut Row<'_>) -> Result<Invitation, SqlFailure> {
     let is_channel: bool = row.take()?;
-    if is_channel {
-        return Ok(Some(Invitation::Channel(row.take()?)));
-    }
-
-    let negotiation_id = row.take()?;
-    let offers: Vec<NegotiationOffer> =
-        serde_json::from_slice(row.cell()?.bytes()).unwrap_or_default();
-    if offers.iter().any(|offer| offer.agent_id == agent) {
-        return Ok(None);
-    }
-    Ok(Some(Invitation::Negotiation(negotiation_id)))
+    Ok(if is_channel {
+        Invitation::Channel(row.take()?)
+    } else {
+        Invitation::Negotiation(row.take()?)
+    })
 }
 
 impl Store {
@@ -105,13 +84,12 @@ impl Store {
         limit: usize,
     ) -> StoreResult<Vec<Invitation>> {
         self.read_shared(transaction!(|sql| {
-            let parameters = values![agent, now, limit, json_markers::offer_marker(agent)];
-            let rows = sql
-                .many_with(&INVITATIONS_QUERY, &parameters, |row| {
-                    read_invitation(row, agent)
-                })
-                .await?;
-            Ok(rows.into_iter().flatten().collect())
+            sql.many(
+                &INVITATIONS_QUERY,
+                &values![agent, now, limit],
+                read_invitation,
+            )
+            .await
         }))
         .await
     }

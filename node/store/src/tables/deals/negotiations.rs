@@ -5,7 +5,7 @@
 //! task may have to handle an offer. [`DealWrites`] holds these effects, which are stored in the
 //! same transaction as the negotiation.
 
-use muster_protocol::base::ids::{AgreementId, NegotiationId};
+use muster_protocol::base::ids::{AgentId, AgreementId, NegotiationId};
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::money::negotiation::agreement::Agreement;
@@ -58,6 +58,13 @@ fn read_negotiation(row: &mut Row<'_>) -> Result<Negotiation, SqlFailure> {
     })
 }
 
+fn has_offered(negotiation: &Negotiation, agent: AgentId) -> bool {
+    negotiation
+        .offers
+        .iter()
+        .any(|offer| offer.agent_id == agent)
+}
+
 /// Returns the seed of the server's signing key. If no seed is stored yet, stores `initial_seed`.
 pub async fn server_seed(sql: &Sql<'_>, initial_seed: [u8; 32]) -> Result<[u8; 32], SqlFailure> {
     let insert_if_missing =
@@ -107,9 +114,10 @@ pub async fn create(
         return Err(error.into());
     }
 
+    let columns = format!("{COLUMNS}, client_has_offered, provider_has_offered");
     let insert = format!(
-        "INSERT INTO negotiations ({COLUMNS}) VALUES ({})",
-        placeholders(COLUMNS)
+        "INSERT INTO negotiations ({columns}) VALUES ({})",
+        placeholders(&columns)
     );
     let values = values![
         negotiation.id,
@@ -132,6 +140,8 @@ pub async fn create(
         negotiation.ended_by,
         negotiation.reason.as_ref(),
         negotiation.agreement,
+        has_offered(negotiation, negotiation.client.agent),
+        has_offered(negotiation, negotiation.provider.agent),
     ];
     sql.execute(&insert, &values).await?;
     Ok(())
@@ -165,7 +175,7 @@ pub async fn save_negotiation(
 ) -> Result<(), SqlFailure> {
     let update =
         "UPDATE negotiations SET version = ?3, client_key = ?4, provider_key = ?5, offers = ?6, status = ?7,
-            updated_at = ?8, ended_by = ?9, reason = ?10, agreement = ?11
+            updated_at = ?8, ended_by = ?9, reason = ?10, agreement = ?11, client_has_offered = ?12, provider_has_offered = ?13
         WHERE id = ?1 AND version = ?2";
     let values = values![
         updated.id,
@@ -179,6 +189,8 @@ pub async fn save_negotiation(
         updated.ended_by,
         updated.reason.as_ref(),
         updated.agreement,
+        has_offered(updated, updated.client.agent),
+        has_offered(updated, updated.provider.agent),
     ];
 
     if sql.execute(update, &values).await? == 0 {

@@ -13,7 +13,7 @@ use super::tasks;
 use crate::catalog::{self, ErasureRule, OnConversationErasure};
 use crate::sql::{Sql, SqlFailure, Value, values};
 use crate::tables::tasks::columns::{WITHOUT_INPUT, read_task};
-use crate::tables::tasks::{boundary, chunk_deletion, erased_keys, retries};
+use crate::tables::tasks::{boundary, chunk_deletion, erased_keys, flags, retries};
 
 /// The maximum number of cleanups that one transaction erases.
 const CLEANUPS_MAX: usize = 32;
@@ -100,12 +100,13 @@ pub async fn erase(sql: &Sql<'_>, mut ended: Vec<Task>) -> Result<(), SqlFailure
     }
 
     let erase = "UPDATE tasks SET input = 'null', output = NULL, error = ?2, progress_message = NULL, metadata = NULL,
-        has_chunks = false, claims = NULL, conversation = NULL, queue = ?3, updated_at = updated_at + 1 WHERE id IN (?1)";
+        has_chunks = false, claims = NULL, conversation = NULL, queue = ?3, flags = ?4, updated_at = updated_at + 1 WHERE id IN (?1)";
     let row = |task: &Task| {
         Vec::from(values![
             task.id,
             task.error.as_ref().map(generic_error),
-            task.queue.as_ref().map(Json::from_value)
+            task.queue.as_ref().map(Json::from_value),
+            flags::of(task.queue.as_deref())
         ])
     };
     sql.defer_each(erase, &ended.iter().map(row).collect::<Vec<_>>())

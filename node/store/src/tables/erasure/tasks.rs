@@ -16,8 +16,8 @@ use crate::damage::Damage;
 use crate::logs::{journals, pending_segments};
 use crate::sql::locks::LockableRows;
 use crate::sql::{Row, Sql, SqlFailure, Value, values};
-use crate::tables::json_markers::TaskMarker;
 use crate::tables::tasks::chunk_deletion::{self, CHUNK_COUNT};
+use crate::tables::tasks::flags::TaskFlag;
 use crate::tables::tasks::selection::creation_time;
 use crate::tables::tasks::{boundary, cleanups, erased_keys, reads, retries};
 use crate::tables::{files, idempotency, losses, messages, usage};
@@ -420,10 +420,9 @@ pub async fn delete(
     tasks: &[TaskId],
 ) -> Result<(Vec<DeletedTask>, bool), SqlFailure> {
     lock(sql, tasks).await?;
-    // A false match only costs the erasure a search for cleanups, so the record is not parsed.
-    let may_have_cleanups = TaskMarker::HasCleanups.preselect("queue");
+    let may_have_cleanups = TaskFlag::HasCleanups.is_set("tasks");
     let query = format!(
-        "SELECT id, client_owner, capability, coalesce({may_have_cleanups}, false), has_chunks, {DOCUMENT_KIB} + {CHUNK_COUNT}
+        "SELECT id, client_owner, capability, {may_have_cleanups}, has_chunks, {DOCUMENT_KIB} + {CHUNK_COUNT}
         FROM tasks WHERE id = ANY(?1)"
     );
     let read = |row: &mut Row<'_>| {

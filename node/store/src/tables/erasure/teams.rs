@@ -10,7 +10,7 @@ use super::id_list_parameter;
 use crate::sql::pages::saturating_i64;
 use crate::sql::{Row, Sql, SqlFailure, Value, values};
 use crate::tables::deals::waits;
-use crate::tables::{idempotency, json_markers, teams};
+use crate::tables::{idempotency, teams};
 use crate::types::{AccountId, Deal, DealWrites};
 
 /// The maximum number of entries that one transaction deletes. It is small, because each entry may
@@ -87,29 +87,14 @@ async fn next_team(
     }
 
     // Votes are stored only in the team's document, so no index can find them.
-    let mut parameters = Vec::new();
-    for agent in agents.iter().copied().map(AgentId::from_bytes) {
-        parameters.push(Vec::from(values![
-            agent,
-            json_markers::like_pattern(&json_markers::vote_marker(agent))
-        ]));
-    }
-
-    // This is only a text search in the team's JSON document. `read_if_opener` checks each match
-    // exactly.
-    let teams_with_votes = format!(
-        "SELECT ?1::uuid, body FROM teams WHERE due_at > 0 AND {}",
-        json_markers::preselect_bytes("body", "?2")
-    );
-    let read_if_opener = |row: &mut Row<'_>| {
-        let agent: AgentId = row.take()?;
+    let teams_with_votes = "SELECT body FROM teams WHERE due_at > 0";
+    let read_opener = |row: &mut Row<'_>| {
         let team: Team = row.document()?;
-        let has_opened_vote = team.votes.iter().any(|vote| vote.opened_by == agent);
-        Ok(has_opened_vote.then_some((team.id, agent)))
+        let mut openers = team.votes.iter().map(|vote| vote.opened_by);
+        let opener = openers.find(|opener| agents.contains(opener.as_bytes()));
+        Ok(opener.map(|opener| (team.id, opener)))
     };
-    let rows = sql
-        .query_for_each(&teams_with_votes, &parameters, read_if_opener)
-        .await?;
+    let rows = sql.many_with(teams_with_votes, &[], read_opener).await?;
     Ok(rows.into_iter().flatten().next())
 }
 

@@ -12,8 +12,8 @@ use muster_protocol::tasks::record::queue_record::HandoffStage;
 use crate::sql::pages::placeholders;
 use crate::sql::{Row, Sql, SqlFailure, transaction, values};
 use crate::tables::messages;
-use crate::tables::tasks::hirings;
 use crate::tables::tasks::jobs::locks;
+use crate::tables::tasks::{flags, hirings};
 use crate::types::{MessageAcceptance, MessageSettlement, MessageToStore};
 use crate::{Store, StoreError, StoreResult};
 
@@ -164,8 +164,8 @@ pub async fn record_answer(
     if !is_declined && let Some(mut record) = task.queue {
         record.handoff = Some(HandoffStage::Accepted);
         sql.defer(
-            "UPDATE tasks SET queue = ?2 WHERE id = ?1",
-            &values![task.id, Json::from_value(&record)],
+            "UPDATE tasks SET queue = ?2, flags = ?3 WHERE id = ?1",
+            &values![task.id, Json::from_value(&record), flags::of(Some(&record))],
         )
         .await?;
     }

@@ -21,7 +21,6 @@ use smol_str::SmolStr;
 
 use crate::sql::{Row, Sql, SqlFailure, Value, values};
 use crate::tables::agents::{COLUMNS, read_agent};
-use crate::tables::json_markers;
 use crate::tables::tasks::damaged;
 use crate::tables::tasks::jobs::locks::IN_PROGRESS;
 use crate::types::OrphanedClaim;
@@ -201,24 +200,15 @@ pub async fn claims_of_socket(
     agent: AgentId,
     socket: u64,
 ) -> Result<Vec<(TaskId, u32)>, SqlFailure> {
-    // The text search only preselects rows, because an agent's other sockets may hold many claims.
     let query = format!(
-        "SELECT id, state FROM work WHERE id = ANY(ARRAY({IN_PROGRESS})) AND phase = 'claimed' AND {}",
-        json_markers::preselect("state", "?2")
+        "SELECT id, state FROM work WHERE id = ANY(ARRAY({IN_PROGRESS})) AND phase = 'claimed' AND socket = ?2"
     );
     let read = |row: &mut Row<'_>| {
         let id = row.take()?;
-        Ok((id, damaged::read_work_state(row.cell()?, id)?))
+        Ok((id, damaged::read_work_state(row.cell()?, id)?.attempt))
     };
-    let socket_text = socket.to_string();
-    let values = [Value::ids([agent]), socket_text.as_str().into()];
-    let jobs: Vec<(TaskId, JobState)> = sql.many(&query, &values, read).await?;
-
-    Ok(jobs
-        .into_iter()
-        .filter(|(_, job)| job.claim.is_some_and(|claim| claim.socket == Some(socket)))
-        .map(|(id, job)| (id, job.attempt))
-        .collect())
+    let values = [Value::ids([agent]), socket.cast_signed().into()];
+    sql.many(&query, &values, read).await
 }
 
 pub async fn count_claims(

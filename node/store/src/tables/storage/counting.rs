@@ -20,13 +20,15 @@ use muster_protocol::base::ids::{AgentId, TaskId};
 use muster_protocol::base::json::Json;
 use muster_protocol::conversations::end_user_quota::EndUserUsage;
 use muster_protocol::hosted::PAGE_BYTES;
+use muster_protocol::tasks::record::links::TaskLinks;
 use muster_protocol::tasks::record::queue_record::QueueRecord;
 use muster_protocol::tasks::record::trigger::Stranger;
 
 use super::CLASS_OWNER;
 use crate::catalog::{StorageAccounting, TABLES};
 use crate::sql::{Row, Sql, SqlFailure, Value, transaction, values};
-use crate::tables::json_markers::{TaskMarker, parse_record};
+use crate::tables::tasks::damaged;
+use crate::tables::tasks::flags::TaskFlag;
 use crate::types::{QuotaOwner, RECORD_BYTES, ROW_BYTES};
 use crate::{Store, StoreResult};
 
@@ -238,8 +240,9 @@ async fn sum_tasks_by_stranger(
         None => "IS NULL AND ?1::uuid IS NULL",
     };
     let query = format!(
-        "SELECT id, ({bytes})::bigint, {} FROM tasks WHERE client_owner {comparison} AND id > ?2 ORDER BY client_owner, id LIMIT {ROWS_MAX}",
-        TaskMarker::FromStranger.select_record_if_marked("queue")
+        "SELECT id, ({bytes})::bigint, CASE WHEN {} THEN queue END FROM tasks
+        WHERE client_owner {comparison} AND id > ?2 ORDER BY client_owner, id LIMIT {ROWS_MAX}",
+        TaskFlag::FromStranger.is_set("tasks")
     );
 
     let mut sums = HashMap::new();
@@ -247,10 +250,12 @@ async fn sum_tasks_by_stranger(
     loop {
         let query = query.clone();
         let read = |row: &mut Row<'_>| {
+            let (id, bytes) = (row.take()?, row.take()?);
+            let record = damaged::read_queue_record(row.cell()?, id, TaskLinks::default())?;
             Ok(MeasuredTask {
-                id: row.take()?,
-                bytes: row.take()?,
-                stranger: parse_record(row.cell()?)?.and_then(|record| record.links.stranger),
+                id,
+                bytes,
+                stranger: record.and_then(|record| record.links.stranger),
             })
         };
         let tasks: Vec<MeasuredTask> = store
@@ -278,7 +283,7 @@ pub async fn count_stranger_bytes(
     // Measuring a task is the expensive part, so skip it for the owner's other tasks.
     let bytes = format!(
         "CASE WHEN {} THEN {} ELSE 0 END",
-        TaskMarker::FromStranger.preselect("queue"),
+        TaskFlag::FromStranger.is_set("tasks"),
         task_bytes()
     );
     let sums = sum_tasks_by_stranger(store, owner, &bytes).await?;

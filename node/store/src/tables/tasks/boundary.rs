@@ -9,6 +9,7 @@ use muster_protocol::base::json::Json;
 use muster_protocol::tasks::record::Task;
 
 use super::columns::{WITHOUT_INPUT, read_task};
+use super::flags;
 use crate::sql::{Row, Sql, SqlFailure, Value, values};
 
 /// The maximum numbers of foreign children, and of their descendants, that one transaction detaches.
@@ -47,14 +48,19 @@ async fn lock_tasks(sql: &Sql<'_>, ids: &[TaskId]) -> Result<Vec<Task>, SqlFailu
 pub async fn leave_conversation(sql: &Sql<'_>, ids: &[TaskId]) -> Result<(), SqlFailure> {
     let mut rows = Vec::new();
     for task in lock_tasks(sql, ids).await? {
-        let record = task.queue.map(|mut record| {
+        let mut record = task.queue;
+        if let Some(record) = &mut record {
             record.links.conversation = None;
-            Json::from_value(&record)
-        });
-        rows.push(Vec::from(values![task.id, record]));
+        }
+        let flags = flags::of(record.as_deref());
+        rows.push(Vec::from(values![
+            task.id,
+            record.as_ref().map(Json::from_value),
+            flags
+        ]));
     }
 
-    let update = "UPDATE tasks SET conversation = NULL, queue = ?2, updated_at = updated_at + 1 WHERE id IN (?1)";
+    let update = "UPDATE tasks SET conversation = NULL, queue = ?2, flags = ?3, updated_at = updated_at + 1 WHERE id IN (?1)";
     sql.defer_each(update, &rows).await
 }
 
@@ -132,10 +138,13 @@ async fn detach(sql: &Sql<'_>, detached: &[DetachedTask]) -> Result<(), SqlFailu
             .external_client
             .filter(|name| plan.buyers_end_user.as_ref() != Some(name));
         let record = task.queue.as_ref().map(Json::from_value);
-        rows.push(Vec::from(values![task.id, parent, root, end_user, record]));
+        let flags = flags::of(task.queue.as_deref());
+        rows.push(Vec::from(values![
+            task.id, parent, root, end_user, record, flags
+        ]));
     }
 
-    let update = "UPDATE tasks SET parent = ?2, root = ?3, external_client = ?4, queue = ?5, conversation = NULL,
+    let update = "UPDATE tasks SET parent = ?2, root = ?3, external_client = ?4, queue = ?5, flags = ?6, conversation = NULL,
         updated_at = updated_at + 1 WHERE id IN (?1)";
     sql.defer_each(update, &rows).await
 }

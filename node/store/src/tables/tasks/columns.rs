@@ -8,6 +8,7 @@
 //! * `provider` is the agent that does the work, and `external_client` is the end user for whom it
 //!   is done.
 //! * `claims` comes from the end user's access token. It has nothing to do with a worker's claim.
+//! * `flags` repeats some facts of the queue record for queries (see [`flags`]).
 //! * `hiring` is set if the task was created by a hiring, which is a request to hire an agent.
 //! * `has_chunks` is set if the task may have stored chunks, either in its output stream or in its
 //!   channel (a pair of binary streams between the client and the provider).
@@ -22,7 +23,7 @@ use muster_protocol::tasks::record::payment::{EscrowState, Payment};
 use muster_protocol::tasks::record::progress::{Percent, TaskProgress};
 use muster_protocol::tasks::record::{Task, TaskStatus};
 
-use super::damaged;
+use super::{damaged, flags};
 use crate::migrations;
 use crate::sql::pages::placeholders;
 use crate::sql::row::{Cell, damaged_row_error};
@@ -59,7 +60,7 @@ macro_rules! columns {
 columns! {
     fixed: id, client, client_owner, capability, input, max_price, external_client, metadata, claims, tags, hiring, created_at, price,
         fee, parent, root, conversation, direct_deadline_at;
-    changing: status, provider, output, error, updated_at, ended_at, escrow, progress_percent, progress_message, queue;
+    changing: status, provider, output, error, updated_at, ended_at, escrow, progress_percent, progress_message, queue, flags;
 }
 
 /// The number of columns that the first migration creates.
@@ -204,6 +205,7 @@ fn column_values(task: &Task) -> Columns<Value<'_>> {
             .and_then(|progress| progress.message.as_ref())
             .into(),
         queue: queue.as_ref().map(Json::from_value).into(),
+        flags: flags::of(queue.as_deref()).into(),
     }
 }
 
@@ -301,13 +303,15 @@ pub fn update_values(task: &Task, is_stream_empty: bool) -> Vec<Value<'_>> {
 /// Updates only the columns that change when a provider charges for part of its work. This is
 /// cheaper than the full update, because SQLite rewrites the indexes of every column that an
 /// `UPDATE` names, even if the value stays the same.
-pub const UPDATE_CHARGED: &str = "UPDATE tasks SET updated_at = ?2, queue = ?3 WHERE id IN (?1)";
+pub const UPDATE_CHARGED: &str =
+    "UPDATE tasks SET updated_at = ?2, queue = ?3, flags = ?4 WHERE id IN (?1)";
 
 /// Returns the parameters of [`UPDATE_CHARGED`].
 pub fn charge_values(task: &Task) -> Vec<Value<'_>> {
     Vec::from(values![
         task.id,
         task.updated_at,
-        task.queue.as_ref().map(Json::from_value)
+        task.queue.as_ref().map(Json::from_value),
+        flags::of(task.queue.as_deref())
     ])
 }

@@ -15,12 +15,11 @@ use muster_protocol::tasks::events::event::StoredEvent;
 use muster_protocol::tasks::record::TaskStatus;
 use muster_protocol::tasks::selection::CommonTaskFilters;
 
+use super::flags::TaskFlag;
 use super::{retries, selection};
 use crate::append::steps::hash_of;
 use crate::damage::Damage;
-use crate::sql::filtered_scan::FilteredScan;
 use crate::sql::{Row, Sql, SqlFailure, Value, transaction, values};
-use crate::tables::json_markers::TaskMarker;
 use crate::types::{EventFilter, EventRecipients};
 use crate::{Store, StoreError, StoreResult};
 
@@ -202,32 +201,15 @@ fn recipients_query(
         });
     }
 
-    // A task is "orphaned" if it was cancelled because an ancestor failed. This condition is only a
-    // text search in the task's JSON record (the column `queue`), so `read_recipient` checks each
-    // match exactly.
-    let may_be_orphaned = TaskMarker::Orphaned.preselect("queue");
+    // An orphaned task still receives events, because it can continue if its ancestor is retried.
+    let is_orphaned = TaskFlag::Orphaned.is_set("tasks");
     let query = format!(
-        "SELECT id, client_owner, status = 'cancelled', CASE WHEN status = 'cancelled' THEN queue END
-        FROM tasks WHERE id > ?1 AND status <> 'completed' AND (status <> 'cancelled' OR {may_be_orphaned})
+        "SELECT id, client_owner
+        FROM tasks WHERE id > ?1 AND status <> 'completed' AND (status <> 'cancelled' OR {is_orphaned})
             AND NOT EXISTS (SELECT 1 FROM retried_tasks r WHERE r.task = tasks.id) AND {} ORDER BY id LIMIT ?2",
         conditions.join(" AND ")
     );
     (query, params)
-}
-
-/// Reads a row of [`recipients_query`]. Returns `None` for a cancelled task, unless the task was
-/// cancelled because an ancestor failed. Such a task still receives events, because it can continue
-/// if the ancestor is retried.
-fn read_recipient(
-    id: [u8; 16],
-    row: &mut Row<'_>,
-) -> Result<Option<(TaskId, Option<UserId>)>, SqlFailure> {
-    let owner = row.take()?;
-    let is_cancelled: bool = row.take()?;
-    if is_cancelled && !TaskMarker::Orphaned.holds_in(row.cell()?)? {
-        return Ok(None);
-    }
-    Ok(Some((TaskId::from_bytes(id), owner)))
 }
 
 /// Returns the secret of the task's callback URL with this name. If there is none yet, stores and
@@ -328,15 +310,11 @@ impl Store {
         limit: usize,
     ) -> StoreResult<Vec<(TaskId, Option<UserId>)>> {
         let (query, parameters) = recipients_query(recipients, after, limit);
-        self.read(transaction!(|sql| {
-            let scan = FilteredScan {
-                query: &query,
-                parameters: parameters.clone(),
-                cursor_index: 0,
-            };
-            scan.take(sql, limit, read_recipient).await
-        }))
-        .await
+        let read = |row: &mut Row<'_>| Ok((row.take()?, row.take()?));
+        self.read(transaction!(|sql| sql
+            .many(&query, &parameters, read)
+            .await))
+            .await
     }
 
     /// Returns the secret of a task's callback URL for one event name. If there is no such URL yet,

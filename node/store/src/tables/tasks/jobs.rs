@@ -18,21 +18,18 @@ mod price_errors;
 mod prices;
 pub mod queue_entries;
 mod strikes;
+mod tag_index;
 
 use std::collections::HashMap;
 
 use muster_protocol::base::idempotency::KEY_RETENTION_MS;
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::time::Timestamp;
-use muster_protocol::messages::handling::{returned_message, returned_tag_id};
 use muster_protocol::queues::batch::ClaimHeartbeat;
 use muster_protocol::tasks::lifecycle::event::JobEffect;
 use muster_protocol::tasks::lifecycle::history;
 use muster_protocol::tasks::lifecycle::job::Job;
-use muster_protocol::tasks::record::tags::{
-    ASKED_PROVIDER, FAILED_CLEANUP, error_tag_ids, side_tag_value, tag_id,
-};
-use muster_protocol::tasks::record::{Task, TaskStatus};
+use muster_protocol::tasks::record::Task;
 use muster_protocol::tasks::repeated_key::erased_key_error;
 use muster_protocol::webhooks::WebhookEvent;
 
@@ -247,46 +244,7 @@ fn write_tasks<'a>(dialect: Dialect, jobs: &'a [Job], writes: &mut CombinedWrite
         charged.iter().map(|(_, task)| columns::charge_values(task)),
     );
 
-    // `task_tags` indexes tasks by their own tags, and by tags that the server derives.
-    let tags = new_tasks().flat_map(|(_, task)| {
-        task.tags
-            .iter()
-            .map(|(name, value)| (tag_id(name, value), task.id))
-    });
-    // A post chain is a sequence of conversation tasks, each started by a message that the previous
-    // task posted. The tasks of one chain share a tag.
-    let chain_tags = new_tasks()
-        .filter_map(|(job, _)| Some((job.record()?.post_chain.as_ref()?.tag_id(), job.id)));
-    let asked_tags = jobs
-        .iter()
-        .filter(|job| job.effects.contains(&JobEffect::AskedProvider))
-        .filter_map(|job| {
-            let side = side_tag_value(&job.state.waits.asked_provider?.viewer());
-            Some((tag_id(ASKED_PROVIDER, &side), job.id))
-        });
-    let task_errors = jobs
-        .iter()
-        .filter(|job| job.has_just_ended())
-        .filter_map(|job| job.task()?.error.as_ref().zip(Some(job.id)));
-    let error_tags = task_errors
-        .flat_map(|(error, task)| error_tag_ids(error).into_iter().map(move |tag| (tag, task)));
-    let returned_tags = jobs
-        .iter()
-        .filter(|job| job.has_just_ended())
-        .filter_map(|job| Some((returned_tag_id(returned_message(job.task()?)?), job.id)));
-    let failed_cleanup_tags = changed_tasks(jobs)
-        .filter(|(job, task)| job.has_just_ended() && task.cleanup().is_some())
-        .filter(|(_, task)| task.status == TaskStatus::Failed)
-        .map(|(job, _)| (tag_id(FAILED_CLEANUP, ""), job.id));
-    writes.add(
-        "INSERT INTO task_tags (tag, task) VALUES (?1, ?2) ON CONFLICT DO NOTHING",
-        tags.chain(chain_tags)
-            .chain(asked_tags)
-            .chain(error_tags)
-            .chain(returned_tags)
-            .chain(failed_cleanup_tags)
-            .map(|(tag, task)| Vec::from(values![tag, task])),
-    );
+    tag_index::write(jobs, writes);
 
     // The column `epoch` tells which node may write to the stream. A node that later takes over the
     // stream gets a higher epoch, so the store then rejects writes from the node that created the

@@ -1,9 +1,5 @@
 //! Builds the queries that list tasks. Each filter adds a condition, and names the index that can
 //! find the matching tasks.
-//!
-//! A task's *client* is the agent that submitted it, and its *provider* is the agent that does the
-//! work. A *hiring* is a request to hire an agent, and a *turn* is a task that answers a message in
-//! a conversation.
 
 use muster_protocol::agents::audience::Viewer;
 use muster_protocol::base::ids::{ConversationId, TaskId};
@@ -13,10 +9,9 @@ use muster_protocol::tasks::record::tags::{self, tag_id};
 use muster_protocol::tasks::refunds::open_dispute_tag_id;
 use muster_protocol::tasks::selection::CommonTaskFilters;
 
-use crate::sql::filtered_scan::FilteredScan;
-use crate::sql::{Dialect, Row, Sql, SqlFailure, values};
-use crate::tables::json_markers::{RecordFilter, TaskMarker};
-use crate::tables::lists::{IndexRange, ListBuilder, ListQueries};
+use crate::sql::Dialect;
+use crate::tables::lists::{IndexRange, ListBuilder};
+use crate::tables::tasks::flags::TaskFlag;
 use crate::tables::tasks::selection;
 use crate::types::TaskFilter;
 
@@ -163,7 +158,7 @@ impl TaskListBuilder {
     }
 
     /// Limits the list to the tasks to which a bulk action can be applied.
-    fn only_eligible_for(&mut self, action: &BulkOperation) {
+    fn only_eligible_for(&mut self, action: &BulkOperation, selection: &CommonTaskFilters) {
         let list = &mut self.builder;
         list.statuses(if matches!(action, BulkOperation::Retry) {
             &["failed", "cancelled"]
@@ -171,73 +166,11 @@ impl TaskListBuilder {
             &OPEN
         });
 
-        list.and(&selection::is_eligible_for("tasks", action));
+        list.and(&selection::is_eligible_for("tasks", action, selection));
     }
 }
 
-/// Returns the parts of a filter that depend on a task's queue record. That record is a JSON
-/// document, so it must be parsed rather than matched in SQL.
-pub fn record_filters(filter: &TaskFilter) -> Vec<RecordFilter> {
-    let mut filters = Vec::new();
-    if let Some(action) = &filter.allows_action {
-        filters.extend(selection::record_filter(action, &filter.selection));
-    }
-    // Keep only the tasks that have an open question for their owner.
-    if filter.asks_owner {
-        filters.push(RecordFilter::Only(TaskMarker::AsksOwner));
-    }
-    filters
-}
-
-/// A task list whose rows must also pass some filters on their parsed queue records.
-pub struct RecordFilteredList {
-    list: ListQueries,
-    filters: Vec<RecordFilter>,
-}
-
-impl RecordFilteredList {
-    pub fn new(mut builder: ListBuilder, filters: Vec<RecordFilter>) -> Self {
-        let mut columns = vec!["id".to_owned()];
-        for filter in &filters {
-            if let Some(condition) = filter.preselect("tasks.queue", |value| builder.bind(value)) {
-                builder.and(&condition);
-            }
-            columns.push(filter.select_record("tasks.queue"));
-        }
-
-        let list = builder.build("tasks", &columns.join(", "));
-        Self { list, filters }
-    }
-
-    /// Returns the ids of the newest `count` matching tasks. With a cursor, only older tasks count.
-    pub async fn newest_ids(
-        &self,
-        sql: &Sql<'_>,
-        cursor: Option<[u8; 16]>,
-        count: usize,
-    ) -> Result<Vec<[u8; 16]>, SqlFailure> {
-        let offset = 0_u8;
-        let mut parameters = self.list.values.clone();
-        parameters.extend(values![cursor.unwrap_or([0xFF; 16]), count, offset]);
-        let scan = FilteredScan {
-            query: &self.list.page_query,
-            parameters,
-            cursor_index: self.list.values.len(),
-        };
-
-        let id_if_accepted = |id, row: &mut Row<'_>| {
-            for filter in &self.filters {
-                if !filter.accepts(row.cell()?)? {
-                    return Ok(None);
-                }
-            }
-            Ok(Some(id))
-        };
-        scan.take(sql, count, id_if_accepted).await
-    }
-}
-
-/// Adds all parts of a filter to a list, except for its [`record_filters`].
+/// Adds a filter to a list. See [`selection::is_eligible_for`] for the one part that SQL cannot test.
 pub fn apply_filter(mut tasks: TaskListBuilder, filter: &TaskFilter) -> ListBuilder {
     tasks.select(&filter.selection);
     if let Some(capability) = &filter.capability {
@@ -253,7 +186,7 @@ pub fn apply_filter(mut tasks: TaskListBuilder, filter: &TaskFilter) -> ListBuil
         tasks.only_disputed();
     }
     if let Some(action) = &filter.allows_action {
-        tasks.only_eligible_for(action);
+        tasks.only_eligible_for(action, &filter.selection);
     }
 
     if let Some(viewer) = &filter.asks_provider {
@@ -292,6 +225,7 @@ pub fn apply_filter(mut tasks: TaskListBuilder, filter: &TaskFilter) -> ListBuil
 
     if filter.asks_owner {
         list.statuses(&OPEN);
+        list.and(&TaskFlag::AsksOwner.is_set("tasks"));
     }
 
     list.restrict_to_role("client_owner", filter.client_owner);

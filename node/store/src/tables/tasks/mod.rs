@@ -17,6 +17,7 @@ pub(crate) mod descendants;
 pub(crate) mod erased_keys;
 pub(crate) mod events;
 mod file_holds;
+pub(crate) mod flags;
 pub(crate) mod hirings;
 pub(crate) mod idempotency_keys;
 pub(crate) mod jobs;

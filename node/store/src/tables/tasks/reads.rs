@@ -2,15 +2,17 @@
 //! one at a time and stops when the page is full, which bounds its memory use.
 
 use muster_protocol::base::ids::TaskId;
+use muster_protocol::tasks::bulk::BulkOperation;
+use muster_protocol::tasks::record::links::TaskLinks;
 use muster_protocol::tasks::record::payment::RequestHash;
 use muster_protocol::tasks::record::{Task, TimelineEntry};
 
 use super::columns::{ALL_COLUMNS, LIST_COLUMNS, WITH_SMALL_INPUT, WITHOUT_INPUT, read_task};
+use super::damaged;
+use crate::sql::filtered_scan::FilteredScan;
 use crate::sql::{Row, Sql, SqlFailure, Value, pages, values};
-use crate::tables::lists::read_page;
-use crate::tables::tasks::lists::{
-    RecordFilteredList, TaskListBuilder, apply_filter, record_filters,
-};
+use crate::tables::lists::{ListQueries, read_page};
+use crate::tables::tasks::lists::{TaskListBuilder, apply_filter};
 use crate::types::{COUNTED_MAX, PageRequest, ResultPage, TaskFilter};
 
 /// A page ends once its tasks have this many bytes.
@@ -78,39 +80,72 @@ pub async fn tasks(
         TaskListBuilder::new(sql.dialect(), has_filter_indexes),
         filter,
     );
-    // Some filters depend on a JSON document in the task's row (its queue record), so they are
-    // checked in Rust rather than in SQL.
-    let record_filters = record_filters(filter);
 
-    let page = if record_filters.is_empty() {
+    let page = if let Some(BulkOperation::Answer(answer)) = &filter.allows_action {
+        let list = builder.build("tasks", "id, queue");
+        Box::pin(page_of_askers(sql, &list, &answer.question, request)).await?
+    } else {
         let list = builder.build("tasks", &LIST_COLUMNS);
         read_page(sql, &list, request, 0, read_task, |task| {
             *task.id.as_bytes()
         })
         .await?
-    } else {
-        let list = RecordFilteredList::new(builder, record_filters);
-        Box::pin(record_filtered_page(sql, &list, request)).await?
     };
     load_large_tasks(sql, page).await
 }
 
-async fn record_filtered_page(
+/// Returns the ids of the newest `count` tasks of a list that have this open question for their
+/// client's side. With a cursor, only older tasks count.
+async fn newest_askers(
     sql: &Sql<'_>,
-    list: &RecordFilteredList,
+    list: &ListQueries,
+    question: &str,
+    cursor: Option<[u8; 16]>,
+    count: usize,
+) -> Result<Vec<[u8; 16]>, SqlFailure> {
+    let offset = 0_u8;
+    let mut parameters = list.values.clone();
+    parameters.extend(values![cursor.unwrap_or([0xFF; 16]), count, offset]);
+    let scan = FilteredScan {
+        query: &list.page_query,
+        parameters,
+        cursor_index: list.values.len(),
+    };
+
+    let id_if_asking = |id, row: &mut Row<'_>| {
+        let record =
+            damaged::read_queue_record(row.cell()?, TaskId::from_bytes(id), TaskLinks::default())?;
+        let mut questions = record.iter().flat_map(|record| record.waits.questions());
+        let is_asking = questions.any(|open| open.id == question && !open.is_for_provider());
+        Ok(is_asking.then_some(id))
+    };
+    scan.take(sql, count, id_if_asking).await
+}
+
+async fn page_of_askers(
+    sql: &Sql<'_>,
+    list: &ListQueries,
+    question: &str,
     request: &PageRequest,
 ) -> Result<ResultPage<Task>, SqlFailure> {
     // The extra id shows whether another page follows.
-    let ids = list
-        .newest_ids(sql, request.after, request.limit.saturating_add(1))
-        .await?;
+    let ids = newest_askers(
+        sql,
+        list,
+        question,
+        request.after,
+        request.limit.saturating_add(1),
+    )
+    .await?;
 
     let is_only_page = request.after.is_none() && ids.len() <= request.limit;
     let total = if is_only_page {
         ids.len()
     } else {
         let count_max = usize::try_from(COUNTED_MAX).unwrap_or(usize::MAX);
-        list.newest_ids(sql, None, count_max).await?.len()
+        newest_askers(sql, list, question, None, count_max)
+            .await?
+            .len()
     };
     let id_page = pages::build_page(ids, request.limit, total as u64, |id| *id);
 

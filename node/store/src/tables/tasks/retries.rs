@@ -21,8 +21,8 @@ use muster_protocol::base::ids::TaskId;
 
 use self::events::RetryTransfer;
 use super::file_holds;
+use super::flags::TaskFlag;
 use crate::sql::{Row, Sql, SqlFailure, Value, values};
-use crate::tables::json_markers::TaskMarker;
 use crate::types::LISTED_RECORDS_MAX;
 
 /// Returns a `WITH` clause that defines the table `later`. It contains the task given by the SQL
@@ -190,13 +190,13 @@ async fn unlink(sql: &Sql<'_>, retry: TaskId) -> Result<(), SqlFailure> {
     let query = format!(
         "SELECT id, (SELECT is_fork FROM retry_links WHERE retry = ?1), {}
         FROM tasks WHERE id = (SELECT task FROM retry_links WHERE retry = ?1) FOR NO KEY UPDATE",
-        TaskMarker::Erased.select_record_if_marked("queue")
+        TaskFlag::Erased.is_set("tasks")
     );
     let read = |row: &mut Row<'_>| {
         Ok((
             row.take::<TaskId>()?,
             row.take::<bool>()?,
-            TaskMarker::Erased.holds_in(row.cell()?)?,
+            row.take::<bool>()?,
         ))
     };
 

@@ -5,10 +5,10 @@ use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::tasks::record::Task;
 
-use super::{damaged, reads, retries};
+use super::flags::TaskFlag;
+use super::{reads, retries};
 use crate::StoreError;
-use crate::sql::{Row, Sql, SqlFailure, Value};
-use crate::tables::json_markers::TaskMarker;
+use crate::sql::{Sql, SqlFailure, Value};
 
 /// Rejects the new task `retry` if the task `original`, an ancestor or a descendant has another open
 /// retry. Call this after [`retries::add`], whose locks make simultaneous retries take turns.
@@ -65,34 +65,17 @@ pub async fn separately_retried_descendant(
     let stored = reads::without_input(sql, root).await?;
     // When a task fails or is cancelled, all of its open children are marked for cancellation. An
     // open descendant without that mark must therefore be a retry that was added afterwards.
-    // `TaskMarker::Retry` tests whether a task is a retry, by looking at its JSON record (the
-    // column `queue`).
     let query = format!(
         "WITH RECURSIVE tree (id, ended_at) AS (SELECT id, ended_at FROM tasks WHERE id = ANY(?1)
             UNION ALL SELECT c.id, c.ended_at FROM tree JOIN tasks c ON c.parent = tree.id
             WHERE tree.ended_at IS NOT NULL AND c.status <> 'completed')
-        SELECT id, (SELECT queue FROM tasks WHERE tasks.id = tree.id), (SELECT state FROM work WHERE work.id = tree.id) FROM tree
-        WHERE ended_at IS NULL AND (SELECT {} FROM tasks WHERE tasks.id = tree.id)",
-        TaskMarker::Retry.preselect("queue")
+        SELECT id FROM tree WHERE ended_at IS NULL AND (SELECT {} FROM tasks WHERE tasks.id = tree.id)
+            AND NOT coalesce((SELECT is_cancelling FROM work WHERE work.id = tree.id), false)",
+        TaskFlag::Retry.is_set("tasks")
     );
 
-    let read = |row: &mut Row<'_>| {
-        let id = row.take()?;
-        if !TaskMarker::Retry.holds_in(row.cell()?)? {
-            return Ok(None);
-        }
-        let is_cancelling = damaged::read_work_state(row.cell()?, id)?
-            .cancellation
-            .is_some();
-        Ok((!is_cancelling).then_some(id))
-    };
-    let found = sql
-        .many(
-            &query,
-            &[Value::ids(stored.predecessors().chain([root]))],
-            read,
-        )
-        .await?;
+    let roots = [Value::ids(stored.predecessors().chain([root]))];
+    let found: Vec<TaskId> = sql.many(&query, &roots, |row| row.take()).await?;
     // The root itself is still open if it is held.
-    Ok(found.into_iter().flatten().find(|id| *id != root))
+    Ok(found.into_iter().find(|id| *id != root))
 }

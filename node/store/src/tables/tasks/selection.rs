@@ -1,8 +1,5 @@
 //! Builds the SQL conditions that select tasks by tag, error and age. All task lists use them, and
 //! so do bulk actions, which retry, cancel, release or answer all selected tasks.
-//!
-//! A task's *record* is the JSON document in its column `queue`. Conditions on the record are
-//! returned as a [`RecordFilter`], which is checked in Rust.
 
 use muster_protocol::base::ids::ConversationId;
 use muster_protocol::base::time::Timestamp;
@@ -10,9 +7,9 @@ use muster_protocol::tasks::bulk::BulkOperation;
 use muster_protocol::tasks::record::tags::{self, tag_id};
 use muster_protocol::tasks::selection::CommonTaskFilters;
 
+use super::flags::TaskFlag;
 use crate::sql::Value;
 use crate::sql::pages::saturating_i64;
-use crate::tables::json_markers::{RecordFilter, TaskMarker};
 
 /// Adds a value to a query's parameters, and returns its placeholder, such as `?3`.
 pub type Bind<'a> = &'a mut dyn FnMut(Value<'static>) -> String;
@@ -96,56 +93,43 @@ pub fn conditions(table: &str, selection: &CommonTaskFilters, bind: Bind<'_>) ->
     all
 }
 
-/// Returns the SQL condition that a task in `table` can be retried. The caller must also check the
-/// task's record with [`NOT_ERASED`].
+/// Returns the SQL condition that a task in `table` can be retried.
 ///
-/// Three kinds of task are excluded:
+/// These tasks are excluded:
 ///
+/// * A task whose input was erased with its conversation.
 /// * A child task, because it is continued by retrying its root task.
 /// * The task of a hiring (a request to hire an agent), which has its own retry request.
 /// * Any turn of a conversation but the latest, because a retry would rewind the conversation.
 pub fn can_be_retried(table: &str) -> String {
+    let is_erased = TaskFlag::Erased.is_set(table);
     format!(
-        "{table}.{UNSUCCESSFUL} AND {table}.parent IS NULL AND {table}.hiring IS NULL
+        "{table}.{UNSUCCESSFUL} AND {table}.parent IS NULL AND {table}.hiring IS NULL AND NOT {is_erased}
         AND NOT EXISTS (SELECT 1 FROM retried_tasks r WHERE r.task = {table}.id)
         AND ({table}.conversation IS NULL OR {table}.id = (SELECT head FROM conversations c WHERE c.id = {table}.conversation))"
     )
 }
 
-/// A task whose input was erased with its conversation cannot be retried.
-pub const NOT_ERASED: RecordFilter = RecordFilter::Except(TaskMarker::Erased);
-
-/// Returns the SQL condition that a bulk action can still be applied to a task in `table`. The
-/// caller must also check the task's record with [`record_filter`].
-pub fn is_eligible_for(table: &str, action: &BulkOperation) -> String {
+/// Returns the SQL condition that a bulk action can still be applied to a task in `table`. For an
+/// answer, the caller must also check that the task has asked the question with that id.
+pub fn is_eligible_for(
+    table: &str,
+    action: &BulkOperation,
+    selection: &CommonTaskFilters,
+) -> String {
+    let is_open = format!("{table}.status IN ('pending', 'in_progress')");
     match action {
         BulkOperation::Retry => can_be_retried(table),
-        BulkOperation::Cancel | BulkOperation::Answer(_) => {
-            format!("{table}.status IN ('pending', 'in_progress')")
+        BulkOperation::Answer(_) => {
+            format!("{is_open} AND {}", TaskFlag::AsksQuestion.is_set(table))
         }
+        BulkOperation::Cancel if selection.tags.get(tags::CAPABILITY).is_some() => is_open,
+        // Only a selection that names their capability cancels cleanups. Cancelling a task starts
+        // its cleanups, and the same bulk action would then cancel those too.
+        BulkOperation::Cancel => format!("{is_open} AND NOT {}", TaskFlag::Cleanup.is_set(table)),
         BulkOperation::Release => {
             format!("(SELECT hold_reason FROM work WHERE work.id = {table}.id) IS NOT NULL")
         }
-    }
-}
-
-/// Returns the extra filter that a bulk action needs, if any. The filter is checked in Rust,
-/// against each selected task's JSON record (the column `queue`).
-pub fn record_filter(
-    action: &BulkOperation,
-    selection: &CommonTaskFilters,
-) -> Option<RecordFilter> {
-    match action {
-        BulkOperation::Retry => Some(NOT_ERASED),
-        BulkOperation::Release => None,
-        BulkOperation::Answer(answer) => Some(RecordFilter::OpenQuestion(answer.question.clone())),
-        // A cleanup is a task that starts after another task has ended, for example to delete that
-        // task's files. Cleanups are cancelled only by a selection that names their capability
-        // (their kind of work).
-        BulkOperation::Cancel if selection.tags.get(tags::CAPABILITY).is_some() => None,
-        // Any other selection skips cleanup tasks. Cancelling a task starts its cleanups, and the
-        // same bulk action would then cancel those too.
-        BulkOperation::Cancel => Some(RecordFilter::Except(TaskMarker::Cleanup)),
     }
 }
 

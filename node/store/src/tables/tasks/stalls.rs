@@ -6,10 +6,9 @@ use muster_protocol::base::time::Timestamp;
 use muster_protocol::tasks::record::{NOBODY, Task};
 use muster_protocol::webhooks::WebhookEvent;
 
+use super::flags::TaskFlag;
 use super::reads;
-use crate::sql::filtered_scan::FilteredScan;
 use crate::sql::{Row, Sql, SqlFailure, transaction, values};
-use crate::tables::json_markers::TaskMarker;
 use crate::tables::webhooks;
 use crate::types::UnattendedTask;
 use crate::{Store, StoreResult};
@@ -47,33 +46,29 @@ pub async fn list_unattended(
     // it is paused, or its handler is waiting for something (`parked`). The provider `NOBODY` means
     // that the task has no provider yet.
     let query = format!(
-        "SELECT t.id, {}, t.provider, greatest(t.updated_at, coalesce(a.last_seen_at, 0))
+        "SELECT t.id, t.provider, greatest(t.updated_at, coalesce(a.last_seen_at, 0))
         FROM tasks t JOIN agents a ON a.id = t.provider
-        WHERE t.status IN ('pending', 'in_progress') AND t.id > ?1 AND t.updated_at < ?3
+        WHERE t.status IN ('pending', 'in_progress') AND t.id > ?1 AND t.updated_at < ?3 AND NOT {}
             AND t.provider <> ?4 AND NOT EXISTS (SELECT 1 FROM work w WHERE w.id = t.id AND (w.lane <> t.provider OR w.phase IN ('delayed', 'parked')))
             AND coalesce(a.last_seen_at, 0) < ?3
             AND NOT EXISTS (SELECT 1 FROM stalls s WHERE s.task = t.id AND s.provider = t.provider)
         ORDER BY t.id LIMIT ?2",
-        TaskMarker::Paused.select_record_if_marked("t.queue")
+        TaskFlag::Paused.is_set("t")
     );
-    let scan = FilteredScan {
-        query: &query,
-        parameters: Vec::from(values![id_lower_bound(after), limit, before, NOBODY]),
-        cursor_index: 0,
-    };
-
-    let read_unless_paused = |id, row: &mut Row<'_>| {
-        if TaskMarker::Paused.holds_in(row.cell()?)? {
-            return Ok(None);
-        }
-        Ok(Some(UnattendedTask {
-            task: TaskId::from_bytes(id),
+    let read = |row: &mut Row<'_>| {
+        Ok(UnattendedTask {
+            task: row.take()?,
             provider: row.take()?,
             last_seen_at: row.take()?,
             chunks: 0,
-        }))
+        })
     };
-    scan.take(sql, limit, read_unless_paused).await
+    sql.many(
+        &query,
+        &values![id_lower_bound(after), limit, before, NOBODY],
+        read,
+    )
+    .await
 }
 
 /// Lists the tasks that are marked as stalled.

@@ -20,15 +20,16 @@ use muster_protocol::tasks::cleanups::stopping::{LateResult, StoppingAttempt};
 use muster_protocol::tasks::cleanups::{CleanupId, CleanupTotals};
 use muster_protocol::tasks::damage::PLACEHOLDER;
 use muster_protocol::tasks::record::Task;
+use muster_protocol::tasks::record::tags::{PARKED_FOR, tag_id};
 
 use super::columns::{WITHOUT_INPUT, read_task};
+use super::flags::TaskFlag;
 use super::{cleanups, retries, stopping};
 use crate::append::steps::{DETAIL_COLUMNS, SUMMARY_COLUMNS, hash_of};
 use crate::damage::Damage;
 use crate::sql::filtered_scan::FilteredScan;
 use crate::sql::pages::{self, id_upper_bound, page_rows};
 use crate::sql::{Row, Sql, SqlFailure, Value, transaction, values};
-use crate::tables::json_markers::{self, TaskMarker};
 use crate::types::{PageRequest, ResultPage, StepList, StepSelection};
 use crate::{Store, StoreResult};
 
@@ -215,20 +216,19 @@ async fn list_parked(
     owner: Option<UserId>,
     request: &PageRequest,
 ) -> Result<ResultPage<Task>, SqlFailure> {
-    // These two conditions are only text searches in the task's JSON record (the column `queue`).
-    // `read_if_listed` checks each match exactly.
-    let may_have_workers = TaskMarker::HasWorkers.preselect("queue");
-    let may_name_agent = json_markers::preselect("queue", "?1");
+    // A tag outlasts a reassignment, so `read_if_listed` checks the record too.
+    let has_workers = TaskFlag::HasWorkers.is_set("t");
+    let is_tagged = "(SELECT 1 FROM task_tags WHERE tag = ?1 AND task = t.id) IS NOT NULL";
     let query = format!(
         "SELECT id, {} FROM tasks WHERE id = ANY(ARRAY(SELECT w.id FROM work w WHERE w.id < ?3 AND w.phase <> 'claimed'
-            AND (SELECT {may_have_workers} AND (client_owner = ?2 OR {may_name_agent}) FROM tasks t WHERE t.id = w.id)
+            AND (SELECT ended_at IS NULL AND {has_workers} AND (client_owner = ?2 OR {is_tagged}) FROM tasks t WHERE t.id = w.id)
             ORDER BY w.id DESC LIMIT ?4)) ORDER BY 1 DESC",
         *WITHOUT_INPUT
     );
     let scan = FilteredScan {
         query: &query,
         parameters: Vec::from(values![
-            agent.to_string(),
+            tag_id(PARKED_FOR, &agent.to_string()),
             owner,
             id_upper_bound(request),
             page_rows(request)
@@ -246,8 +246,7 @@ async fn list_parked(
         let mut allowed_agents = record.options.agents.iter().flatten();
         let names_agent =
             record.recent_workers.contains(&agent) || allowed_agents.any(|id| *id == agent);
-        let is_listed = TaskMarker::HasWorkers.holds_for(record) && (is_owners_task || names_agent);
-        Ok(is_listed.then_some(task))
+        Ok((is_owners_task || names_agent).then_some(task))
     };
     let tasks = scan
         .take(sql, request.limit.saturating_add(1), read_if_listed)

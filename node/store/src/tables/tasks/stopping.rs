@@ -10,9 +10,7 @@ use muster_protocol::tasks::cleanups::stopping::{
 };
 
 use crate::append::steps::hash_of;
-use crate::sql::filtered_scan::FilteredScan;
-use crate::sql::{Row, Sql, SqlFailure, Value, values};
-use crate::tables::json_markers::preselect;
+use crate::sql::{Sql, SqlFailure, Value, values};
 
 /// Inserts a [`row`].
 pub const INSERT: &str =
@@ -129,23 +127,10 @@ pub async fn running_work(sql: &Sql<'_>, task: TaskId) -> Result<RunningWork, Sq
 /// Returns whether a descendant is marked as cancelled, but has not ended yet.
 async fn has_open_cancelled_child(sql: &Sql<'_>, task: TaskId) -> Result<bool, SqlFailure> {
     let query = format!(
-        "{TREE} SELECT id, state FROM work
+        "{TREE} SELECT 1 FROM work
         WHERE id = ANY(ARRAY(SELECT c.id FROM tree JOIN tasks c ON c.parent = tree.id WHERE c.ended_at IS NULL
                 AND (tree.side IS NULL OR tree.side = coalesce(c.client_owner, c.client))))
-            AND {} AND id > ?3 ORDER BY id LIMIT ?4",
-        preselect("state", "?2")
+            AND is_cancelling = true LIMIT 1"
     );
-    let scan = FilteredScan {
-        query: &query,
-        parameters: Vec::from(values![task, "\"cancellation\"", [0_u8; 16], 1_usize]),
-        cursor_index: 2,
-    };
-
-    let read_if_cancelled = |id, row: &mut Row<'_>| {
-        let child = TaskId::from_bytes(id);
-        let state = damaged::read_work_state(row.cell()?, child)?;
-        Ok(state.cancellation.map(|_| child))
-    };
-    let cancelled = scan.take(sql, 1, read_if_cancelled).await?;
-    Ok(!cancelled.is_empty())
+    sql.exists(&query, &values![task]).await
 }

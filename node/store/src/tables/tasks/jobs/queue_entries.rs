@@ -4,7 +4,8 @@
 //! * `lane` identifies the queue, and `turn` is the job's position in that queue.
 //! * `party` is the fairness group, usually the client. The jobs of different groups are
 //!   interleaved.
-//! * `holder` is the server process to which the claiming worker is connected.
+//! * `holder` is the server process to which the claiming worker is connected, and `socket` is that
+//!   connection.
 //! * `phase` is `held` while the job waits for an earlier task, `parked` while its handler waits,
 //!   `limited` while a rule blocks it, and `in_review` while its price is still to be paid.
 //! * Whether a task has a hold is shown by `hold_reason`, not by `phase`.
@@ -29,11 +30,12 @@ pub const COLUMNS: &str = "w.lane, w.turn, w.due_at, w.state";
 
 const INSERT: &str =
     "INSERT INTO work (id, lane, party, phase, available_at, turn, due_at, holder, state, version,
-    hold_reason, hold_step, hold_owner, owner, priority, message)
-    VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8, ?9, ?10, ?11, ?12, ?13, ?14, ?15, ?16)";
+    hold_reason, hold_step, hold_owner, is_cancelling, socket, owner, priority, message)
+    VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8, ?9, ?10, ?11, ?12, ?13, ?14, ?15, ?16, ?17, ?18)";
 
 const UPDATE: &str = "UPDATE work SET lane = ?2, party = ?3, phase = ?4, available_at = ?5, turn = ?6, due_at = ?7, holder = ?8,
-    state = ?9, version = ?10, hold_reason = ?11, hold_step = ?12, hold_owner = ?13 WHERE id IN (?1)";
+    state = ?9, version = ?10, hold_reason = ?11, hold_step = ?12, hold_owner = ?13, is_cancelling = ?14,
+    socket = ?15 WHERE id IN (?1)";
 
 /// Reads [`COLUMNS`]. Returns `None` if an outer join found no entry.
 pub fn read_entry(row: &mut Row<'_>, job: TaskId) -> Result<Option<QueueEntry>, SqlFailure> {
@@ -64,6 +66,7 @@ fn update_values(job: &Job, position: Option<i64>, due_at: Option<Timestamp>) ->
         Some(ClaimLiveness::Socket(holder)) => Some(holder),
         _ => None,
     };
+    let socket = job.state.active_claim().and_then(|claim| claim.socket);
     let available_at = job
         .record()
         .map(|record| record.available_at)
@@ -96,7 +99,9 @@ fn update_values(job: &Job, position: Option<i64>, due_at: Option<Timestamp>) ->
         version,
         hold_cause.map(HoldCause::reason),
         divergence.and_then(|divergence| divergence.step.as_deref()),
-        hold_owner
+        hold_owner,
+        job.state.cancellation.is_some(),
+        socket.map(u64::cast_signed)
     ])
 }
 

@@ -25,7 +25,7 @@ use super::PAGE_BYTES;
 use crate::damage::Damage;
 use crate::sql::row::damaged_row_error;
 use crate::sql::{Row, Sql, SqlFailure, Value, values};
-use crate::tables::json_markers::TaskMarker;
+use crate::tables::tasks::flags::TaskFlag;
 use crate::tables::tasks::{damaged, reads};
 
 /// The number of parts to read per query. It is small because a part can have several megabytes.
@@ -83,23 +83,17 @@ pub async fn is_child_of_running_retry(
     child: TaskId,
     worker: AgentId,
 ) -> Result<bool, SqlFailure> {
-    // `preselect` is only a text search in the task's JSON record (the column `queue`), and
-    // `holds_in` checks each match exactly.
     let claimed_retries = format!(
-        "SELECT id, queue FROM tasks INDEXED BY tasks_by_provider_status
+        "SELECT id FROM tasks INDEXED BY tasks_by_provider_status
         WHERE provider = ?1 AND status = 'in_progress' AND {}",
-        TaskMarker::Retry.preselect("queue")
+        TaskFlag::Retry.is_set("tasks")
     );
-    let read_if_retry = |row: &mut Row<'_>| {
-        let id: TaskId = row.take()?;
-        Ok(TaskMarker::Retry.holds_in(row.cell()?)?.then_some(id))
-    };
-    let retries = sql
-        .many(&claimed_retries, &values![worker], read_if_retry)
+    let retries: Vec<TaskId> = sql
+        .many(&claimed_retries, &values![worker], |row| row.take())
         .await?;
 
     let query = format!("SELECT 1 FROM {ENDED_CHILDREN}");
-    for retry in retries.into_iter().flatten() {
+    for retry in retries {
         let params = ended_children_values(sql, retry, vec![child]).await?;
         if sql.exists(&query, &params).await? {
             return Ok(true);
@@ -121,7 +115,7 @@ async fn ended_children(
     let is_small = format!("coalesce(octet_length(output), 0) <= {CHILD_OUTPUT_BYTES_MAX}");
     let query = format!(
         "SELECT id, capability, status, CASE WHEN {is_small} THEN output END, NOT ({is_small}), error, ended_at, {} FROM {ENDED_CHILDREN}",
-        TaskMarker::ForeignAncestor.select_record_if_marked("queue")
+        TaskFlag::ForeignAncestor.is_set("tasks")
     );
     let read = |row: &mut Row<'_>| {
         let id = row.take()?;
@@ -133,7 +127,7 @@ async fn ended_children(
             output_omitted: row.take()?,
             error: damaged::read_document(row.cell()?, id),
             completed_at: row.take()?,
-            is_private: TaskMarker::ForeignAncestor.holds_in(row.cell()?)?,
+            is_private: row.take()?,
         };
 
         // If the child's output is corrupt, report the child as failed. The parent would otherwise

@@ -1,8 +1,7 @@
-//! Users' text that contains the markers of [`crate::tables::json_markers`] changes no list, count
-//! or sweep.
+//! Users' text that looks like the fields of a stored document changes no list, count or sweep.
 //!
-//! A *decoy* is a record with every marker in each of its fields that a user can write. Each test
-//! also has records for which the marked fact really holds.
+//! A *decoy* is a record with such text, the *markers*, in each of its fields that a user can write.
+//! Each test also has records for which the fact really holds.
 
 use std::ops::RangeInclusive;
 use std::sync::Arc;
@@ -35,7 +34,6 @@ use serde_json::json;
 
 use super::{add_agent, agent, at, entropy, negotiations, user};
 use crate::Store;
-use crate::tables::json_markers::{self, TaskMarker};
 use crate::types::{
     AdminQuery, EventRecipients, Invitation, PageRequest, TaskFilter, TaskSelection,
 };
@@ -59,15 +57,55 @@ fn stranger() -> AgentId {
     agent(3, None).id
 }
 
+const TASK_MARKERS: [&str; 13] = [
+    r#""to":"owner""#,
+    r#""cleanup_of":"#,
+    r#""is_erased":true"#,
+    r#""is_follow_up":true"#,
+    r#""stranger":"#,
+    r#""foreign_ancestor_count":"#,
+    r#""has_cleanups":true"#,
+    r#""workers":"#,
+    r#""is_instruction":true"#,
+    r#""is_orphaned":true"#,
+    r#""paused_at":"#,
+    r#""retry_of":"#,
+    r#""wakes_parent":true"#,
+];
+
+/// Each of these makes the fact of one marker really hold.
+pub const FACTS: [fn(&mut QueueRecord); TASK_MARKERS.len()] = [
+    |record| record.waits.open_questions.push(question_for_owner()),
+    |record| record.cleanup_of = Some(cleanup_of(1)),
+    |record| record.is_erased = true,
+    |record| record.is_follow_up = true,
+    |record| record.links.stranger = Some(Stranger::Ownerless),
+    |record| record.links.foreign_ancestor_count = 1,
+    |record| record.has_cleanups = true,
+    |record| record.recent_workers.push(stranger()),
+    |record| record.is_instruction = true,
+    |record| record.waits.is_orphaned = true,
+    |record| record.waits.paused_at = Some(at(0)),
+    |record| record.retry_of = Some(task_id(1)),
+    |record| record.wakes_parent = true,
+];
+
 fn all_markers() -> Vec<String> {
-    let mut markers: Vec<String> = TaskMarker::ALL.map(|marker| marker.text().into()).into();
+    let mut markers: Vec<String> = TASK_MARKERS.map(String::from).into();
     markers.extend([
-        json_markers::question_marker(QUESTION_ID),
-        json_markers::offer_marker(stranger()),
-        json_markers::vote_marker(stranger()),
-        json_markers::creation_key_marker(CREATION_KEY),
+        format!(r#""id":"{QUESTION_ID}""#),
+        format!(r#""agent_id":"{}""#, stranger()),
+        format!(r#""opened_by":"{}""#, stranger()),
+        format!(r#""created_with":{CREATION_KEY}"#),
     ]);
     markers
+}
+
+/// Returns a decoy for which none of the facts holds.
+pub fn record() -> QueueRecord {
+    let mut record = QueueRecord::for_named_provider(stranger(), at(0), None);
+    fill_with_markers(&mut record);
+    *record
 }
 
 /// A document that contains each marker unescaped, in an object that looks like an open question.
@@ -240,34 +278,6 @@ impl<'a> Fleet<'a> {
             allows_action: Some(action),
             ..TaskFilter::default()
         }
-    }
-}
-
-pub async fn markers_match_the_records_that_have_their_fact(store: &Store) {
-    let fleet = Fleet::new(store).await;
-    let mut record = QueueRecord::for_named_provider(fleet.worker.agent, at(0), None);
-    record.cleanup_of = Some(cleanup_of(1));
-    record.recent_workers.push(fleet.worker.agent);
-    record.retry_of = Some(task_id(1));
-    record.links.stranger = Some(Stranger::Ownerless);
-    record.has_cleanups = true;
-    record.is_erased = true;
-    record.is_follow_up = true;
-    record.is_instruction = true;
-    record.wakes_parent = true;
-    record.links.foreign_ancestor_count = 1;
-    record.waits.is_orphaned = true;
-    record.waits.paused_at = Some(at(0));
-    record.waits.open_questions.push(question_for_owner());
-
-    let decoy = fleet.decoy(1, |_| {}).queue.unwrap();
-    for marker in TaskMarker::ALL {
-        assert!(marker.holds_for(&record), "{marker:?}");
-        assert!(
-            Json::from_value(&record).as_str().contains(marker.text()),
-            "{marker:?}"
-        );
-        assert!(!marker.holds_for(&decoy), "{marker:?}");
     }
 }
 
