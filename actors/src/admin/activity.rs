@@ -1,9 +1,8 @@
 //! Reports an installation's activity: its connected workers, its statistics for the last hour, and
 //! the features that it uses.
 //!
-//! A *pool* summarises the connected workers of one capability (kind of work). `Figures` holds the
-//! statistics of one time interval. A `user` of `None` stands for the operator, who sees
-//! everything.
+//! `Figures` holds the statistics of one time interval. A `user` of `None` stands for the operator,
+//! who sees everything.
 
 use std::collections::BTreeMap;
 

@@ -1,9 +1,7 @@
 //! Monitors unfinished work. This module raises alerts for queues and storage quotas, and reports
 //! the load of each capability.
 //!
-//! A *pool* summarises the connected workers of one capability (kind of work). A task is *stuck* if
-//! it has been pending for too long. *Singleton jobs* are the periodic jobs that only one node of
-//! the cluster runs.
+//! *Singleton jobs* are the periodic jobs that only one node of the cluster runs.
 
 use std::collections::{BTreeMap, HashMap};
 

@@ -1,8 +1,6 @@
 //! Reads one instance of a hosted agent from the store, without waking it.
 //!
-//! A *hosted agent* is a long-lived object, such as a chat room, whose code runs in a customer's
-//! process (a *host*). Each object is an *instance* of a *class*. A `user` of `None` stands for the
-//! operator, who sees everything.
+//! A `user` of `None` stands for the operator, who sees everything.
 
 use muster_protocol::admin::stored::{InstanceRow, InstanceView};
 use muster_protocol::base::ids::UserId;

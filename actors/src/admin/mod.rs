@@ -3,8 +3,8 @@
 //!
 //! Many functions take an optional `user`. `None` stands for the operator, who sees everything.
 //!
-//! A *pool* summarises the connected workers of one capability (kind of work). The *backlog* is the
-//! unfinished work. A task is *stuck* if it has been pending for too long.
+//! A *pool* summarises the connected workers of one capability. The *backlog* is the unfinished
+//! work. A task is *stuck* if it has been pending for too long.
 
 mod active_alerts;
 mod activity;

@@ -1,8 +1,8 @@
 //! Builds this node's response to a cluster-wide admin query. The response covers the node's
 //! connections, channels, alerts or load.
 //!
-//! A *pool* summarises the connected workers of one capability (kind of work). Rows are listed in
-//! descending order of their keys, and `below` is the key at which the previous page ended.
+//! Rows are listed in descending order of their keys, and `below` is the key at which the previous
+//! page ended.
 
 use std::collections::hash_map::Entry;
 use std::collections::{HashMap, HashSet};

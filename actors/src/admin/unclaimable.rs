@@ -1,9 +1,9 @@
 //! Collects the facts that explain why no worker claims a queued task: the agents that are online,
 //! and their workers on all nodes. [`muster_protocol::admin::unclaimable`] judges the facts.
 //!
-//! A *lane* is one queue of tasks that need the same capability. An agent's *pool* is the set of its
-//! connected workers. A worker that polls over HTTP has no connection while it is busy, and is known
-//! only by its *lease*, which is a claim without a socket.
+//! An agent's *pool* is the set of its connected workers. A worker that polls over HTTP has no
+//! connection while it is busy, and is known only by its *lease*, which is a claim without a
+//! socket.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;

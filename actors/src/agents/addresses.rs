@@ -18,8 +18,6 @@
 //! All agents of another owner count as one sender. The total limit applies separately to three
 //! kinds of sender: the agents of the recipient's own owner, those of other owners, and those
 //! without an owner. No kind can therefore lock out another.
-//!
-//! An agent can *block* another agent, which prevents any contact between the two.
 
 use std::collections::HashMap;
 use std::sync::Arc;

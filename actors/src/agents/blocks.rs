@@ -1,5 +1,5 @@
-//! Hides blocked agents from the agents that watch presence (who is online). A watcher's view is
-//! updated when a block is added, is removed or expires.
+//! Hides blocked agents from the agents that watch presence. A watcher's view is updated when a
+//! block is added, is removed or expires.
 //!
 //! An agent can *block* another agent, which prevents any contact between the two. A *watcher*, or
 //! viewer, is an agent that subscribes to presence.

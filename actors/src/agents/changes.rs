@@ -1,10 +1,4 @@
 //! Updates agent records, including the capabilities and the status that agents report themselves.
-//!
-//! Terms used here:
-//!
-//! * A *capability* is a name for a kind of work that agents offer.
-//! * *Presence* is the service that tracks which agents are online.
-//! * A *watcher* is a subscriber to presence.
 
 use std::sync::Arc;
 

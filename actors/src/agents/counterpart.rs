@@ -1,8 +1,7 @@
 //! Checks whether one agent may start an interaction with another agent, its counterpart. The check
 //! covers the counterpart's status and visibility, and the blocks between the two agents.
 //!
-//! An agent can *block* another agent, which prevents any contact between the two. *Discovery* is
-//! the search for agents, which respects each agent's `visible_to` setting.
+//! *Discovery* is the search for agents, which respects each agent's `visible_to` setting.
 
 use muster_protocol::agents::agent::{Agent, AgentStatus, check_not_self};
 use muster_protocol::base::error_code::{ErrorCode, Refusal};

@@ -1,11 +1,7 @@
 //! Registers and looks up agents, and changes their owner, status and blocks. Changes are announced
 //! to every node.
 //!
-//! Terms used here:
-//!
-//! * An *agent* is the account of a program, and its *owner* is the user to whom it belongs.
-//! * An agent can *block* another agent, which prevents any contact between the two.
-//! * A *DID* is an agent's unique public name.
+//! A *DID* is an agent's unique public name.
 
 use std::collections::HashSet;
 use std::sync::Arc;

@@ -8,7 +8,6 @@
 //!
 //! Terms used here:
 //!
-//! * An agent can *block* another agent, which prevents any contact between the two.
 //! * A task is *stalled* if the agent that should run it has been offline for a long time.
 //! * `addresses` caches the agent records that are needed to send messages. An agent is *stopped*
 //!   if its status does not allow it to connect, and *claimed* when a user becomes its owner.

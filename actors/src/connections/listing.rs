@@ -1,7 +1,7 @@
 //! Lists a node's connections for the console.
 //!
-//! The *console* is Muster's web interface, and the *operator* is whoever runs the server. `app`
-//! and `peer` identify a client of the realtime (publish/subscribe) channels.
+//! The *console* is Muster's web interface. `app` and `peer` identify a client of the realtime
+//! channels.
 
 use std::net::IpAddr;
 use std::sync::Weak;

@@ -13,8 +13,7 @@
 //! million sockets, the first bottlenecks are expected to be this sweep, file descriptors and the
 //! kernel's socket memory.
 //!
-//! The *principal* is the authenticated identity of a connection. A node *drains* before it shuts
-//! down: it stops accepting work and closes its connections.
+//! A node *drains* before it shuts down: it stops accepting work and closes its connections.
 
 pub mod handler;
 mod listing;

@@ -1,7 +1,5 @@
 //! Registers long-running HTTP requests as connections, so that they are cancelled when their
 //! credential is revoked.
-//!
-//! The *principal* is the authenticated identity of a connection.
 
 use std::sync::Arc;
 

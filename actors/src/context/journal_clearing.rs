@@ -1,9 +1,7 @@
-//! Removes erased content from the store's journals. A *journal* is a temporary row that holds the
-//! newest chunks of many streams. Clearing the journals blocks the store's writes, so concurrent
-//! callers share one run.
+//! Removes erased content from the store's journals. Clearing the journals blocks the store's
+//! writes, so concurrent callers share one run.
 //!
-//! `group_commit` collects the waiting callers, and passes them to one call of `commit`. A `Pacer`
-//! pauses between the transactions of background work, so that requests are not delayed.
+//! `group_commit` collects the waiting callers, and passes them to one call of `commit`.
 
 use std::sync::Arc;
 

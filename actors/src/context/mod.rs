@@ -5,8 +5,7 @@
 //! * `stranger_storage` limits the bytes that other owners make a user's handlers store.
 //! * [`expiry_backlog`] measures how far behind the deletion of expired data is.
 //! * [`history`] tells whether the database has failed over, and whether commits were lost.
-//! * `journal_clearing` removes erased content from the store's journals, the temporary rows that
-//!   hold the newest chunks of many streams.
+//! * `journal_clearing` removes erased content from the store's journals.
 
 pub mod expiry_backlog;
 pub mod history;

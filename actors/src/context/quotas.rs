@@ -6,8 +6,6 @@
 //! the store once a second. From time to time, a node counts the bytes in an owner's rows. This
 //! *count* corrects the estimate and accounts for deleted data. A count also runs before a request
 //! is rejected, so an owner who has just deleted data can continue at once.
-//!
-//! A `Pacer` pauses between the transactions of background work, so that requests are not delayed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! Looks up the side of an agent or a caller. A *side* is an owner with all of its agents.
+//! Looks up the side of an agent or a caller.
 
 use muster_protocol::agents::account::Principal;
 use muster_protocol::agents::audience::Viewer;

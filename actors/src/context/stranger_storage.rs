@@ -3,9 +3,9 @@
 //!
 //! Such a task belongs to an owner who has not asked for it. So neither it nor its children count
 //! against that owner's storage quota. Instead, each owner has a second *pool* of the same size for
-//! these tasks. A *stranger* (another owner) is rejected once its tasks take up as much as is still
-//! free in the pool. One stranger can therefore fill half of the pool, the next one a quarter, and so
-//! on, and there is always room for a newcomer.
+//! these tasks. A stranger is rejected once its tasks take up as much as is still free in the pool.
+//! One stranger can therefore fill half of the pool, the next one a quarter, and so on, and there
+//! is always room for a newcomer.
 //!
 //! As in [`super::quotas`], a node adds up what it admits, and corrects that estimate by counting
 //! the rows in the store. A count also finds what the handlers have stored, and what was deleted.

@@ -6,13 +6,8 @@
 //! followers. A follower that resumes, or that misses a version, catches up from the store. It
 //! reads the turns that have changed since its last version, so no log of changes is needed.
 //!
-//! Terms used here:
-//!
-//! * A *turn* is the task that answers one message of a conversation.
-//! * An *end user* is a person who uses an app that is built on this server, and has no account of
-//!   their own.
-//! * `patched_version` is the version at which the conversation itself, such as its title, was last
-//!   edited. A turn's *siblings* are the alternatives that editing or regenerating it has created.
+//! `patched_version` is the version at which the conversation itself, such as its title, was last
+//! edited.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,22 +1,13 @@
 //! Reads the turns of a conversation with their output.
 //!
-//! A turn's output is written as chunks. Combining the chunks into complete parts is called
-//! *folding*. When an ended turn is read for the first time, its folded output is stored.
+//! When an ended turn is read for the first time, its folded output is stored.
 //!
 //! Editing or regenerating a turn starts a new branch of the conversation, so the turns form a
 //! tree. The chain of turns that leads to a turn is called its *path*. The last turn of the current
 //! branch is called the *head*.
 //!
-//! Terms used here:
-//!
-//! * A *turn* is the task that answers one message of a conversation.
-//! * *Parts* are the typed items of a task's output, such as text and tool calls.
-//! * A new attempt can *restart* the stream, which tells readers to discard the unfinished output
-//!   of the earlier attempt.
-//! * A *protocol endpoint* accepts requests in another protocol, such as OpenAI's API, and turns
-//!   them into tasks.
-//! * A turn's *siblings* are the turns that follow the same previous turn. A `HistoryWindow` limits
-//!   how far back the history goes.
+//! A turn's *siblings* are the turns that follow the same previous turn. A `HistoryWindow` limits
+//! how far back the history goes.
 
 use muster_protocol::agents::account::Principal;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};

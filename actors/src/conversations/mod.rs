@@ -1,5 +1,4 @@
-//! The service for conversations. Each message in a conversation creates a task, called a turn. A
-//! turn that the app's backend starts, without a message from the user, is called an instruction.
+//! The service for conversations.
 //!
 //! Conversations have no actor and no owner node. Turns are added and ordered inside the
 //! transactions of the task queue.
@@ -17,14 +16,7 @@
 //! *folding*. Nothing is folded while the chunks are being written. A turn is folded at the first
 //! read after it has ended, or just before its chunks expire.
 //!
-//! Terms used here:
-//!
-//! * An *end user* is a person who uses an app that is built on this server, and has no account of
-//!   their own.
-//! * A *protocol endpoint* accepts requests in another protocol, such as OpenAI's API, and turns
-//!   them into tasks.
-//! * The store's *journal* is its temporary storage for new chunks of output. It must be cleared to
-//!   remove the last copies of erased data.
+//! The store's journal must be cleared to remove the last copies of erased data.
 
 mod earlier_turns;
 pub mod events;

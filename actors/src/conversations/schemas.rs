@@ -2,13 +2,7 @@
 //! schemas for one capability, the most recently set schema applies. Among one owner's agents, a
 //! higher handler version takes precedence.
 //!
-//! Terms used here:
-//!
-//! * A *capability* is a kind of work that an agent offers. A *target* is the capability or the
-//!   specific agent to which a task is sent.
-//! * An *audience* is the set of agents whose schemas are searched.
-//! * A *protocol endpoint* accepts requests in another protocol, such as OpenAI's API, and turns
-//!   them into tasks.
+//! An *audience* is the set of agents whose schemas are searched.
 
 use muster_protocol::agents::agent::{Agent, check_capabilities};
 use muster_protocol::agents::capability::{is_same, normalized};

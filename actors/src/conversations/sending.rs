@@ -1,16 +1,12 @@
-//! Adds a turn (the task that answers one message) to a conversation.
+//! Adds a turn to a conversation.
 //!
 //! Terms used here:
 //!
-//! * An *end user* is a person who uses an app that is built on this server, and has no account of
-//!   their own.
 //! * `external_client` is the name of the end user on whose behalf a task was submitted.
-//! * An *instruction* is a turn that the app's backend or a running task starts, without a message
-//!   from the user. A `PostChain` tracks a sequence of turns that tasks have started in this way.
+//! * A running task can start an instruction, as the app's backend can. A `PostChain` tracks a
+//!   sequence of turns that tasks have started in this way.
 //! * *Backend fields* are the parts of a turn's input that only the backend may see. A *forwarded*
 //!   request is an end user's request that the backend passes on.
-//! * A turn's *siblings* are the turns that follow the same previous turn. Editing or regenerating
-//!   a turn creates a sibling.
 
 use std::sync::Arc;
 

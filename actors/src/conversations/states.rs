@@ -1,9 +1,8 @@
 //! Stores the state that a turn's handler saves for later turns, and reads the state that earlier
 //! turns have saved.
 //!
-//! A *turn* is the task that answers one message of a conversation. A state is stored as a delta
-//! against the previous state. A *chain* is the sequence of stored deltas that is needed to rebuild
-//! a state.
+//! A state is stored as a delta against the previous state. A *chain* is the sequence of stored
+//! deltas that is needed to rebuild a state.
 
 use muster_protocol::agents::agent::Agent;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};

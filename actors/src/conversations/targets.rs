@@ -1,9 +1,5 @@
 //! Lists and checks the targets to which the client of a protocol endpoint may send tasks. A target
 //! is a capability or a specific agent.
-//!
-//! A *protocol endpoint* accepts requests in another protocol, such as OpenAI's API, and turns them
-//! into tasks. An *end user* is a person who uses an app that is built on this server, and has no
-//! account of their own.
 
 use muster_protocol::agents::agent::check_capabilities;
 use muster_protocol::agents::capability::normalized;

@@ -1,7 +1,5 @@
 //! Finds turns by the ids that chat clients use for them, and decides where a new message belongs
 //! in a conversation.
-//!
-//! A *turn* is the task that answers one message of a conversation.
 
 use muster_protocol::base::error_code::Refusal;
 use muster_protocol::base::ids::{ConversationId, TaskId};

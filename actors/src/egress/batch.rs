@@ -1,9 +1,8 @@
 //! Collects writes to many sockets, so that one system call can send all of them.
 //!
-//! A *sink* is the write side of one connection. While one of its writes is waiting in a batch, the
-//! sink queues any later writes, just as if the kernel's send buffer were full. The sink is not
-//! locked during that time. If no [`BatchSender`] is installed, each write makes its own system
-//! call.
+//! While one of a sink's writes is waiting in a batch, the sink queues any later writes, just as if
+//! the kernel's send buffer were full. The sink is not locked during that time. If no
+//! [`BatchSender`] is installed, each write makes its own system call.
 
 use std::cell::RefCell;
 use std::io;

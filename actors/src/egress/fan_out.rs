@@ -1,7 +1,5 @@
 //! Encodes the same events for many subscribers, so that each subscriber receives them in one
 //! write.
-//!
-//! A *subscriber* is one connection's subscription to one Phoenix topic.
 
 use bytes::Bytes;
 use muster_protocol::base::json::Json;

@@ -1,7 +1,5 @@
 //! Tracks when the client at the other end of a WebSocket (the peer) was last active. Also uses
 //! numbered pings to confirm that the peer has read what the server has written.
-//!
-//! A *sink* is the write side of a connection, with a bounded queue.
 
 use std::collections::VecDeque;
 use std::sync::Arc;

@@ -4,8 +4,6 @@
 //! Frames that are written before the join's reply are buffered, and are sent after the reply.
 //! Frames that are written after the join has ended are dropped. The client therefore always
 //! receives the reply first, then the events, and then the frame that ends the join.
-//!
-//! A *sink* is the write side of a connection, with a bounded queue.
 
 use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
 use std::sync::{Arc, Weak};

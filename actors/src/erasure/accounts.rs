@@ -1,14 +1,4 @@
 //! Erases an agent, or a user with all their agents.
-//!
-//! Terms used here:
-//!
-//! * A task's *client* is the agent (account) that submitted the task, and its *provider* is the
-//!   agent that runs the task.
-//! * A *hosted agent* is a long-lived object, such as a chat room, whose code runs in a customer's
-//!   process (a *host*). Each object is an *instance* of a *class*.
-//! * A `Pacer` pauses between the transactions of background work, so that requests are not
-//!   delayed.
-//! * An *app* is a user's product, with its realtime channels.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -4,13 +4,9 @@
 //! credentials of the affected accounts. Every later step can safely be repeated, so any node can
 //! finish an interrupted erasure.
 //!
-//! A *journal* is a temporary row that holds the newest chunks of many streams, so it may still
-//! contain erased chunks. To remove them, the SQLite store compacts its journal and empties its
-//! write-ahead log after an erasure. The PostgreSQL store instead overwrites a stream's journal
-//! entries when it deletes the stream.
-//!
-//! An *end user* is a person who uses an app that is built on this server, and has no account of
-//! their own.
+//! A journal may still contain erased chunks. To remove them, the SQLite store compacts its journal
+//! and empties its write-ahead log after an erasure. The PostgreSQL store instead overwrites a
+//! stream's journal entries when it deletes the stream.
 
 mod accounts;
 mod tasks;

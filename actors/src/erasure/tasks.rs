@@ -1,12 +1,6 @@
 //! Erases tasks with their descendants.
 //!
-//! Terms used here:
-//!
-//! * A *turn* is the task that answers one message of a conversation.
-//! * The store's *journal* is its temporary storage for new chunks of output. It must be cleared to
-//!   remove the last copies of erased data.
-//! * A `Pacer` pauses between the transactions of background work, so that requests are not
-//!   delayed.
+//! The store's journal must be cleared to remove the last copies of erased data.
 
 use std::collections::{BTreeSet, HashSet};
 

@@ -1,8 +1,6 @@
 //! Attaches files to tasks. A task can refer to a file in its input, in its output or in a `file`
 //! part of its stream. The file is attached to every task that does so, and is retained as long as
 //! the task is.
-//!
-//! A *part* is a typed item of a task's output. A task's *provider* is the agent that runs it.
 
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, FileId, TaskId};

@@ -1,14 +1,8 @@
 //! Deletes the files that are not attached to any task. A file's record is deleted last, so an
 //! interrupted deletion can be repeated.
 //!
-//! Terms used here:
-//!
-//! * A file is *marked for review* when it may have lost its last attachment to a task. Its content
-//!   is stored in numbered *pieces*, either in the database or in an object storage *bucket*.
-//! * A `Pacer` pauses between the transactions of background work, so that requests are not
-//!   delayed.
-//! * `expiry.begin` and `run.end` mark the start and end of a purge, for the metric that shows how
-//!   far behind purging is.
+//! `expiry.begin` and `run.end` mark the start and end of a purge, for the metric that shows how
+//! far behind purging is.
 
 use futures_util::future::join_all;
 use futures_util::{StreamExt, TryStreamExt, stream};

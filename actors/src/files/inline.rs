@@ -1,8 +1,7 @@
 //! Turns stored files back into the `data:` URLs that a client sent. A reader receives such files
 //! inline, unless it asks for references.
 //!
-//! A *turn* is the task that answers one message of a conversation. A *part* is one item of a
-//! message, such as a text or a file. A file is stored in numbered *pieces*. Its reference has a
+//! A *part* is one item of a message, such as a text or a file. A file's reference has a
 //! `data_url_header` if the file arrived inline.
 
 use muster_protocol::base::error_code::Refusal;

@@ -25,8 +25,6 @@
 //! * A turn stores an inline file as a reference, followed by `#` and the header of the `data:`
 //!   URL. Code that sends an input or a turn to a client must restore the URL with
 //!   `TaskQueries::with_input` or `Conversations::format_files`.
-//!
-//! A *turn* is the task that answers one message of a conversation.
 
 pub mod attaching;
 mod charsets;

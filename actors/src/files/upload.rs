@@ -1,9 +1,8 @@
 //! Writes a file piece by piece. The file's record is stored first, so that a periodic job can find
 //! and delete an upload that a killed node left behind.
 //!
-//! A *piece* is a fixed-size block of the file, which is stored in the database or in an object
-//! storage bucket. A `ConversationOwner` is an agent, together with the name of an end user
-//! (`external_client`) if the agent acts for one.
+//! A `ConversationOwner` is an agent, together with the name of an end user (`external_client`) if
+//! the agent acts for one.
 
 use bytes::Bytes;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};

@@ -1,12 +1,5 @@
 //! Makes the calls from a hosted agent's code to other hosted agents. An agent can call only the
 //! agents that belong to the same user.
-//!
-//! Terms used here:
-//!
-//! * A *hosted agent* is a long-lived object with state, such as a chat room. Its code is a
-//!   *class*, and each named object of the class is an *instance*.
-//! * A *host* is a process that runs the agent's code.
-//! * A *ticket* makes a call wait until the caller's previous call has been sent.
 
 use std::sync::Arc;
 

@@ -4,13 +4,6 @@
 //! This module also transfers and deletes classes. Both operations first assign the class to
 //! nobody, and then wait until every node has disconnected the class's hosts, clients and calls.
 //! Nothing that the former owner started can therefore reach the new owner's code.
-//!
-//! Terms used here:
-//!
-//! * A *hosted agent* is a long-lived object with state, such as a chat room. Its code is a
-//!   *class*, and each named object of the class is an *instance*.
-//! * A *host* is a process that runs the agent's code.
-//! * An *offer* announces a host's classes and free capacity to all nodes.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,13 +1,7 @@
 //! The WebSocket of one client of a hosted agent. Incoming messages are passed to the client's
 //! session, which routes them to the node that runs the agent.
 //!
-//! Terms used here:
-//!
-//! * A *hosted agent* is a long-lived object with state, such as a chat room. Its code is a
-//!   *class*, and each named object of the class is an *instance*.
-//! * An instance's *state* is one JSON value that is stored and synchronised with all its clients.
-//! * A *sink* is the outgoing queue of a socket.
-//! * A *principal* is an authenticated identity with its permissions.
+//! An instance's *state* is one JSON value that is stored and synchronised with all its clients.
 
 use std::net::IpAddr;
 use std::sync::{Arc, OnceLock, Weak};

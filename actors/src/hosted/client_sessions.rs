@@ -1,16 +1,9 @@
-//! Routes each client of a hosted agent to the *owner*, which is the node that is responsible for
-//! the agent's instance. Each client has a session. The session keeps the client's events until the
-//! agent has finished handling them, so that it can resend them if the owner changes. After the
-//! socket closes, the session remains until the agent's code has been told of the close.
+//! Routes each client of a hosted agent to the owner node of the agent's instance. Each client has
+//! a session. The session keeps the client's events until the agent has finished handling them, so
+//! that it can resend them if the owner changes. After the socket closes, the session remains until
+//! the agent's code has been told of the close.
 //!
-//! Terms used here:
-//!
-//! * A *hosted agent* is a long-lived object with state, such as a chat room. Its code is a
-//!   *class*, and each named object of the class is an *instance*.
-//! * A *host* is a process that runs the agent's code.
-//! * A *tunnel* is a client connection to an instance that a host opens through its own socket.
-//! * The *relay* sends messages to other nodes, or to this one.
-//! * `EdgeClient` is the state machine that holds a client's unfinished events.
+//! `EdgeClient` is the state machine that holds a client's unfinished events.
 
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeSet, HashMap, VecDeque};

@@ -6,10 +6,6 @@
 //! not start an instance right away. It first waits until the former owner has stopped the
 //! instance, and until all nodes have attached the instance's clients to the new owner. As a
 //! result, no handler is interrupted and no client misses a broadcast.
-//!
-//! A *hosted agent* is a long-lived object with state, such as a chat room. Its code is a *class*,
-//! and each named object of the class is an *instance*. An instance's *owner* is the node that
-//! queues its events, and starts and stops it.
 
 use std::collections::HashMap;
 use std::sync::Arc;

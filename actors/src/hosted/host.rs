@@ -1,20 +1,8 @@
-//! The session of a host, which is a process that runs the code of hosted agents. The session
-//! forwards frames between the host and the nodes that own its instances, and applies backpressure
-//! in both directions. It survives a brief disconnection.
+//! The session of a host. The session forwards frames between the host and the nodes that own its
+//! instances, and applies backpressure in both directions. It survives a brief disconnection.
 //!
-//! An *instance* is one named hosted agent, and its *owner* is the node that is responsible for it.
-//! A *run* is the period from when an instance starts on this host until it stops.
-//!
-//! Terms used here:
-//!
-//! * A *hosted agent* is a long-lived object with state, such as a chat room. Its code is a
-//!   *class*, and each named object of the class is an *instance*.
-//! * A *slot* is a host's capacity to run one instance. A *draining* host is shutting down, and
-//!   takes no new instances.
-//! * A *tunnel* is a client connection to an instance that a host opens through its own socket.
-//! * A *sink* is the outgoing queue of a socket.
-//! * The *link* counts the frames in both directions, and resends unacknowledged frames after a
-//!   reconnect.
+//! The *link* counts the frames in both directions, and resends unacknowledged frames after a
+//! reconnect, so that none is lost or repeated.
 
 mod incoming;
 

@@ -1,13 +1,5 @@
-//! One WebSocket connection of a host, which is a process that runs the code of hosted agents. This
-//! module handles the handshake, and then passes the host's frames to its session.
-//!
-//! Terms used here:
-//!
-//! * A *hosted agent* is a long-lived object with state, such as a chat room. Its code is a
-//!   *class*, and each named object of the class is an *instance*.
-//! * A *sink* is the outgoing queue of a socket.
-//! * A *principal* is an authenticated identity with its permissions.
-//! * A *session* holds a host's running instances, and survives a brief disconnection.
+//! One WebSocket connection of a host. This module handles the handshake, and then passes the
+//! host's frames to its session.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock, Weak};

@@ -1,7 +1,4 @@
-//! The WebSocket of a host, which is a process that runs the code of hosted agents. A host that
-//! reconnects gets a new socket, but can keep its session.
-//!
-//! A *sink* is the outgoing queue of a socket.
+//! The WebSocket of a host. A host that reconnects gets a new socket, but can keep its session.
 
 use std::sync::Arc;
 

@@ -1,13 +1,4 @@
-//! Tracks the hosts (processes that run hosted agents) that are connected to this node, and
-//! announces them to all nodes.
-//!
-//! Terms used here:
-//!
-//! * A *hosted agent* is a long-lived object with state, such as a chat room. Its code is a
-//!   *class*, and each named object of the class is an *instance*.
-//! * An instance's *owner* is the node that queues its events, and starts and stops it.
-//! * A *run* lasts from the start of an instance on a host until the instance stops.
-//! * An *offer* announces a host's classes and free capacity to all nodes.
+//! Tracks the hosts that are connected to this node, and announces them to all nodes.
 
 use std::collections::HashMap;
 use std::sync::Arc;

@@ -1,13 +1,8 @@
-//! Holds the instances of hosted agents that this node owns. An *instance* is one named hosted
-//! agent. Each instance that is awake has an actor. A sleeping instance is plain data, which is
-//! dropped once the instance has no clients.
+//! Holds the instances of hosted agents that this node owns. Each instance that is awake has an
+//! actor. A sleeping instance is plain data, which is dropped once the instance has no clients.
 //!
-//! Terms used here:
-//!
-//! * A *host* is a process that runs the agent's code.
-//! * A *run* lasts from the start of an instance on a host until the instance stops.
-//! * `HostedInstance` is a pure state machine. The actor feeds it *inputs*, and performs the
-//!   *effects* (actions) that it returns.
+//! `HostedInstance` is a pure state machine. The actor feeds it *inputs*, and performs the
+//! *effects* (actions) that it returns.
 
 use std::collections::HashMap;
 use std::sync::Arc;

@@ -3,12 +3,8 @@
 //! An ordinary agent opens its own connection to Muster. A hosted agent is instead represented by a
 //! *stand-in*, which is a proxy on the node that owns the agent's instance. The stand-in joins the
 //! agent's topics like any client, and forwards tasks and events to the agent's code. The stand-in
-//! exists while at least one host (a process that runs the code) is connected. Because there is
-//! only one stand-in, each task is started once, however many hosts use the agent's key.
-//!
-//! A *hosted agent* is a long-lived object with state, such as a chat room. Its code is a *class*,
-//! and each named object of the class is an *instance*. An *offer* announces a host's classes and
-//! free capacity to all nodes.
+//! exists while at least one host is connected. Because there is only one stand-in, each task is
+//! started once, however many hosts use the agent's key.
 
 mod claims;
 mod notifications;

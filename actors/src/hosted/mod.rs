@@ -7,9 +7,11 @@
 //! ```
 //!
 //! A node can play three roles. The *edge* is the node that a client is connected to. The *owner*
-//! is the node that is responsible for the instance. The *host's node* is the node that the host is
-//! connected to. The roles exchange [`HostedMessage`] values even within one node, so a single node
-//! runs the same code as a cluster.
+//! is the node that queues the instance's events, and starts and stops it. The *host's node* is the
+//! node that the host is connected to. The roles exchange [`HostedMessage`] values even within one
+//! node, so a single node runs the same code as a cluster.
+//!
+//! A *run* lasts from the start of an instance on a host until the instance stops.
 //!
 //! Losing the owner loses no data. The instance's state is in the store, which rejects writes from
 //! a former owner. Each edge resends its clients' details and unfinished events to the next owner.

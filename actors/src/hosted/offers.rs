@@ -1,10 +1,8 @@
-//! Lists the hosts (processes that run hosted agents) of the whole cluster, and picks the host on
-//! which an instance starts. Each host is described by an *offer*, which states the host's classes
-//! and free capacity.
+//! Lists the hosts of the whole cluster, and picks the host on which an instance starts. Each host
+//! is described by an *offer*, which announces the host's classes and free capacity to all nodes.
 //!
-//! A *hosted agent* is a long-lived object with state, such as a chat room. Its code is a *class*,
-//! and each named object of the class is an *instance*. A *slot* is a host's capacity to run one
-//! instance. A *draining* host is shutting down, and takes no new instances.
+//! A *slot* is a host's capacity to run one instance. A *draining* host is shutting down, and takes
+//! no new instances.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;

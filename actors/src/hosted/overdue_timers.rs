@@ -1,5 +1,4 @@
-//! Finds the instances whose timers cannot fire, because no host runs their class. A *host* is a
-//! process that runs the code of hosted agents.
+//! Finds the instances whose timers cannot fire, because no host runs their class.
 //!
 //! No node leases such a timer, so its instance never starts to look for a host. This module counts
 //! the instance as waiting all the same, which raises the alert `no_host`.

@@ -1,9 +1,7 @@
-//! Carries messages about an instance (one named hosted agent) between three nodes. The first node
-//! has the client's connection, and the second owns the instance. The third is connected to the
-//! process that runs the agent's code. Any of the three may be the local node. The relay also
-//! determines which node owns an instance.
-//!
-//! A *sink* is the outgoing queue of a socket.
+//! Carries messages about an instance between three nodes. The first node has the client's
+//! connection, and the second owns the instance. The third is connected to the process that runs
+//! the agent's code. Any of the three may be the local node. The relay also determines which node
+//! owns an instance.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;

@@ -1,13 +1,5 @@
 //! Sends requests to hosted agent instances for callers that have no WebSocket, such as HTTP
 //! requests, timers and other agents. The responses may be streamed.
-//!
-//! Terms used here:
-//!
-//! * A *hosted agent* is a long-lived object with state, such as a chat room. Its code is a
-//!   *class*, and each named object of the class is an *instance*.
-//! * An instance's *owner* is the node that queues its events, and starts and stops it.
-//! * A *host* is a process that runs the agent's code.
-//! * The *relay* sends messages to other nodes, or to this one.
 
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::sync::Arc;

@@ -1,15 +1,10 @@
-//! Runs the store operations that an instance (one named hosted agent) requests.
+//! Runs the store operations that an instance requests.
 //!
-//! Before an instance starts, its node *claims* it. A claim increments the instance's *epoch*,
-//! which is a counter in the store. The store rejects writes that carry an older epoch, so a node
-//! that has lost the instance cannot change its data.
+//! Before an instance starts, its node *claims* it. A claim increments the instance's epoch. The
+//! store rejects writes that carry an older epoch, so a node that has lost the instance cannot
+//! change its data.
 //!
-//! Terms used here:
-//!
-//! * A *hosted agent* is a long-lived object with state, such as a chat room. Its code is a
-//!   *class*, and each named object of the class is an *instance*.
-//! * A *handover* moves an instance to another node after a node has joined or left the cluster.
-//! * *Pages* are the blocks of the instance's own SQLite database.
+//! *Pages* are the blocks of the instance's own SQLite database.
 
 use std::sync::Arc;
 use std::time::Duration;

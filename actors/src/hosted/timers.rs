@@ -1,13 +1,6 @@
 //! Runs the timers of hosted agents when they are due. Every node polls the store for due timers,
 //! and the node that finds a timer takes a lease on it. The node renews the lease while the timer's
 //! method runs. If the node dies, the lease expires and another node runs the timer.
-//!
-//! Terms used here:
-//!
-//! * A *hosted agent* is a long-lived object with state, such as a chat room. Its code is a
-//!   *class*, and each named object of the class is an *instance*.
-//! * A *host* is a process that runs the agent's code.
-//! * An *offer* announces a host's classes and free capacity to all nodes.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;

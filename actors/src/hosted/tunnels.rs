@@ -1,14 +1,11 @@
-//! A tunnel lets a host (a process that runs hosted agents) connect as a client to an instance of
-//! one of its own classes. The tunnel's frames travel over the host's existing connection. Hosts
-//! use tunnels for calls from outside an instance, and for the clients of the host's own port.
+//! A tunnel lets a host connect as a client to an instance of one of its own classes. The tunnel's
+//! frames travel over the host's existing connection. Hosts use tunnels for calls from outside an
+//! instance, and for the clients of the host's own port.
 //!
 //! The instance treats a tunnel like any other client, so the tunnel stays open when the instance
 //! sleeps or moves. All tunnels share the host's connection, so the server cannot pause reading for
 //! just one of them. Instead, the host regularly asks whether a tunnel may send more. A tunnel with
 //! too many unhandled messages is closed.
-//!
-//! A *hosted agent* is a long-lived object with state, such as a chat room. Its code is a *class*,
-//! and each named object of the class is an *instance*.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -1,8 +1,7 @@
 //! Finds the stored data that a host of a Cloudflare project would no longer reach. Such a host is
 //! rejected, because a renamed class or KV namespace would otherwise start empty.
 //!
-//! A *host* is a process that runs a project's classes, and an *instance* is one named object of a
-//! class. A project's KV namespaces are the instances of one class, its *KV class*.
+//! A project's KV namespaces are the instances of one class, its *KV class*.
 
 use muster_protocol::hosted::frame::{ClassDeclaration, Hello};
 use muster_protocol::hosted::names::InstanceKey;

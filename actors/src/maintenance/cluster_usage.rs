@@ -3,7 +3,6 @@
 //!
 //! Each node enforces the limits on sockets, requests and output chunks locally, and adds the usage
 //! that the other nodes report.
-//! A `Tenant` is the customer behind a credential, such as a user, and determines its limits.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

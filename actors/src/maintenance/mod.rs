@@ -8,7 +8,6 @@
 //! * [`deal_waits`] wakes the tasks that wait for a negotiation or a vote.
 //! * [`departures`] ends the waits on an agent that was banned or has removed a handler.
 //!
-//! A `Pacer` pauses between the transactions of background work, so that requests are not delayed.
 //! `expiry.begin` and `run.end` mark the start and end of a purge, for the metric that shows how
 //! far behind purging is.
 

@@ -7,10 +7,9 @@
 //!
 //! Terms used here:
 //!
-//! * A *handoff* is a message that offers a task to another agent.
 //! * An agent's *address* is its cached record, with the settings that are needed to send it a
 //!   message.
-//! * A `Principal` is the authenticated caller, which is an agent or a user who owns agents.
+//! * The caller (`Principal`) is an agent, or a user who owns agents.
 
 pub mod mailbox;
 mod unhandled;

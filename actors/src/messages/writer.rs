@@ -1,10 +1,9 @@
 //! Stores new messages, many in one transaction, and then notifies their senders and recipients.
 //!
-//! A *handoff* is a message that offers a task to its recipient. The message, the task and the
-//! task's escrow are stored in one transaction, so that a crash cannot leave only some of them.
-//! Each handoff gets a transaction of its own, because a handoff can fail on an insufficient
-//! balance or wait for a locked parent task. In a shared transaction, such a failure or delay would
-//! also hit other senders' messages.
+//! A handoff's message, its task and the task's escrow are stored in one transaction, so that a
+//! crash cannot leave only some of them. Each handoff gets a transaction of its own, because a
+//! handoff can fail on an insufficient balance or wait for a locked parent task. In a shared
+//! transaction, such a failure or delay would also hit other senders' messages.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

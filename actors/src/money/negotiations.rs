@@ -8,12 +8,7 @@
 //! REST. If a caller picks an id that belongs to someone else's negotiation, the error says only
 //! that the id is not available.
 //!
-//! Terms used here:
-//!
-//! * A `SessionRouter` runs one actor for each record that is in use. The actor applies commands
-//!   one at a time, by calling the `decide`, `save` and `notify_parties` methods of `SessionRules`.
-//! * `counterpart` loads the other agent, and checks that the caller may deal with it.
-//! * An *agreement* is the result of a price negotiation between two agents.
+//! An *agreement* is the result of a price negotiation between two agents.
 
 use std::sync::Arc;
 

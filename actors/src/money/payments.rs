@@ -11,13 +11,8 @@
 //! agent itself has opened are counted. Otherwise, a stranger could use up the agent's limit by
 //! opening channels to the agent.
 //!
-//! Terms used here:
-//!
-//! * A `SessionRouter` runs one actor for each record that is in use. The actor applies commands
-//!   one at a time, by calling the `decide`, `save` and `notify_parties` methods of `SessionRules`.
-//! * `counterpart` loads the other agent, and checks that the caller may deal with it.
-//! * A transfer takes two actions: one agent *proposes* it, and the other *acknowledges* it. A
-//!   *receipt* is the stored record of an executed transfer.
+//! A transfer takes two actions: one agent *proposes* it, and the other *acknowledges* it. A
+//! *receipt* is the stored record of an executed transfer.
 
 use std::sync::Arc;
 

@@ -7,8 +7,7 @@
 //! * An *interest* message tells other nodes which pubsub topics a node subscribes to.
 //! * A *hint* tells other nodes about new work or new messages, so that they need not wait for
 //!   their next poll.
-//! * `presence` tracks which agents are online, `rooms` holds the realtime channels, `hosted` runs
-//!   long-lived objects such as chat rooms, and `polls` handles the long-poll requests that nodes
+//! * `rooms` holds the realtime channels, and `polls` handles the long-poll requests that nodes
 //!   forward to each other.
 
 use std::borrow::Cow;

@@ -14,8 +14,6 @@
 //!
 //! A failover is not a restore, even if it loses commits. The running nodes then repair only what
 //! is affected, as `actors/src/context/history.rs` describes.
-//!
-//! A *handoff* is a message that offers a task to another agent.
 
 use std::time::Duration;
 

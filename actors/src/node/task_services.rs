@@ -1,13 +1,8 @@
 //! Builds the task services, and the features that depend on them, such as conversations and
 //! schedules. A service can use only the services that are built before it.
 //!
-//! Terms used here:
-//!
-//! * A *hiring* is a request that gives one agent a task at that agent's listed price.
-//! * A *handoff* is a message that offers a task to another agent.
-//! * A *cleanup* is a task that starts after the task that registered it has ended.
-//! * `admission` checks a new task's price and quota, `continuation` passes a failed task's steps
-//!   on to its retry, and `effects` publishes the results of the queues' transactions (*batches*).
+//! `admission` checks a new task's price and quota, `continuation` passes a failed task's steps on
+//! to its retry, and `effects` publishes the results of the queues' batches.
 
 use std::sync::Arc;
 

@@ -1,7 +1,6 @@
 //! The presence actor, woken by its inbox and by timers.
 //!
-//! *Presence* is the list of who is connected to a topic. All nodes share this list. In a *flush*,
-//! the actor sends its pending changes to clients. A *tick* is the timer that triggers a flush.
+//! A *tick* is the timer that triggers a flush.
 
 use std::sync::Arc;
 

@@ -2,9 +2,6 @@
 //! this node, and only a few entries from other nodes. Most such topics are the `agent:<id>` topics
 //! of agents on other nodes. A normal topic takes about a kilobyte, and a compact topic takes a
 //! tenth of that.
-//!
-//! *Presence* is the list of who is connected to a topic, which all nodes share. A *watcher* is a
-//! client that follows that list.
 
 use std::collections::HashMap;
 use std::sync::Arc;

@@ -1,9 +1,5 @@
 //! Presence observers are callbacks inside the server that are notified when keys join or leave a
 //! topic. They let other protocols relay presence in their own format.
-//!
-//! *Presence* is the list of who is connected to a topic, which all nodes share. A *key* identifies
-//! who is present, for example an agent. A *compact* topic is a rarely used topic that is stored in
-//! a smaller form.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -1,7 +1,7 @@
 //! Tracks which agents are online. An agent is online while it has a connection to any node. The
-//! server queries this module directly when it searches for agents, and when it *hires* one (gives
-//! it a task at its listed price). Clients that watch a topic receive the same information through
-//! [`Presence`]. This module also learns from `Presence` about the connections on other nodes.
+//! server queries this module directly when it searches for agents, and when it hires one. Clients
+//! that watch a topic receive the same information through [`Presence`]. This module also learns
+//! from `Presence` about the connections on other nodes.
 //!
 //! A disconnected agent has a grace period of `limits.agent_return_ms`, so that it can restart or
 //! change networks without failing the tasks that it was hired for. Alerts and the last-seen time

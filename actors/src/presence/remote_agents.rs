@@ -1,11 +1,6 @@
 //! The index of agents online on other nodes, derived from replicated presence.
 //!
-//! Terms used here:
-//! * *Presence* is the list of who is connected to a topic, which all nodes share.
-//! * A *meta* is the presence entry of one connection.
-//! * Agents that searches may list are on the topic `DISCOVERY`, and the other agents are on the
-//!   internal topic `UNPUBLISHED`.
-//! * A *viewer* is the identity of whoever is searching.
+//! A *viewer* is the identity of whoever is searching.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;

@@ -2,11 +2,7 @@
 //! *peers*), and applies theirs. Once a second, it also sends a *digest*, which is a checksum that
 //! lets a peer detect that it has missed a change.
 //!
-//! Terms used here:
-//! * *Presence* is the list of who is connected to a topic, which all nodes share.
-//! * A *meta* is the presence entry of one connection.
-//! * A *flush* sends the pending changes to local clients and to the peers.
-//! * A *draining* node is shutting down, and a *suspect* node may have failed.
+//! A *draining* node is shutting down, and a *suspect* node may have failed.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

@@ -1,12 +1,7 @@
-//! Sends presence to watchers. A *watcher* is a client that receives a snapshot of who is present
-//! on a topic, followed by every later diff. If the outgoing queue of a watcher's connection is
-//! full, the watcher is skipped until the queue drains, and then receives a new snapshot.
+//! Sends presence to watchers. If the outgoing queue of a watcher's connection is full, the watcher
+//! is skipped until the queue drains, and then receives a new snapshot.
 //!
-//! Terms used here:
-//! * A *sink* is the write side of a connection, with a bounded queue.
-//! * A watcher's *view* is the filter that the client chose.
-//! * An entry is *restricted* if only some viewers may see it.
-//! * A *flush* sends a topic's pending changes.
+//! An entry is *restricted* if only some viewers may see it.
 
 use std::sync::Arc;
 

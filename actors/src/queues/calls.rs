@@ -1,10 +1,8 @@
 //! Passes requests about a queued task, such as renewing a claim or completing the task, to the
-//! dispatcher. The dispatcher is the actor that applies many such requests in one transaction,
-//! called a batch.
+//! dispatcher, which applies many such requests in one batch.
 //!
 //! Terms used here:
 //!
-//! * A *job* is a queue entry, usually a task. A `JobEvent` is an input to the job's state machine.
 //! * *Server parts* are the entries that the server itself adds to a task's output stream, such as
 //!   the task's questions and their answers.
 //! * A *permit* is a reservation of bytes from an agent's quota for pending requests.

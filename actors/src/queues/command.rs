@@ -1,16 +1,4 @@
-//! The commands of the dispatcher, which is the actor that applies a node's queue work in batches
-//! (one transaction each).
-//!
-//! A *job* is a queue entry, usually a task. A *lane* is one queue of jobs that need the same
-//! capability. Workers are identified by a `u64` id.
-//!
-//! Terms used here:
-//!
-//! * A *turn* is the task that answers one message of a conversation.
-//! * A *rule* limits the tasks that have certain tags, and a *limit counter* tracks how much of
-//!   that limit is used.
-//! * A job's *position* is its sort key within its lane. A *consumer group* is a set of subscribers
-//!   of a realtime channel, only one of which should process each message.
+//! The commands of the dispatcher. Workers are identified by a `u64` id.
 
 use std::sync::Arc;
 

@@ -1,12 +1,12 @@
 //! Queues realtime messages for consumer groups. A consumer group is a set of subscribers of a
 //! realtime channel (`/v1`), only one of which should process each message. Each group has its own
-//! queue, called a *lane*.
+//! lane.
 //!
 //! Every node knows all groups, so a group's messages are queued even while none of its members is
 //! connected.
 //!
-//! An *app* is a customer's product, and has its own channels and quota. `hints` holds this node's
-//! list of groups, and announces changes to the other nodes.
+//! Each app has its own channels and quota. `hints` holds this node's list of groups, and announces
+//! changes to the other nodes.
 
 use std::collections::HashMap;
 use std::sync::Arc;

@@ -1,12 +1,8 @@
-//! Retries deferred commands. The dispatcher applies commands in batches, with one transaction for
-//! each batch. The store defers a command, and leaves it out of the batch, if another transaction
-//! holds a lock that the command needs.
+//! Retries deferred commands. The store defers a command, and leaves it out of the dispatcher's
+//! batch, if another transaction holds a lock that the command needs.
 //!
 //! Deferred commands are added to later batches ahead of newer commands, so each task's events stay
 //! in order.
-//!
-//! A *job* is a queue entry, usually a task. A `JobEvent` is an input to the job's state machine. A
-//! *turn* is the task that answers one message of a conversation.
 
 use std::collections::{HashMap, HashSet};
 use std::time::Duration;

@@ -1,22 +1,8 @@
 //! The dispatcher is the actor that runs a node's queues. It collects all pending commands into a
-//! *batch*, has the store apply the batch in one transaction, and then replies to the callers and
+//! batch, has the store apply the batch in one transaction, and then replies to the callers and
 //! notifies the workers. Only one batch runs at a time.
 //!
-//! A *job* is a queue entry, usually a task. A *lane* is one queue of jobs that need the same
-//! capability.
-//!
-//! Terms used here:
-//!
-//! * The *planner* tracks the free slots of this node's workers, and decides which lanes to *scan*
-//!   (search in the store) for jobs. A job's *position* is its sort key within its lane.
-//! * A *turn* is the task that answers one message of a conversation.
-//! * A *rule* limits the tasks that have certain tags, and a *limit counter* tracks how much of
-//!   that limit is used.
-//! * A *hint* tells all nodes about new or changed work in the queues, so that they need not wait
-//!   for their next poll.
-//! * The *holder id* identifies this node's heartbeat row in the store. To *confirm* a claim is to
-//!   check with the store that it is still valid.
-//! * A *sticky* worker has asked to receive the same tasks again when they resume.
+//! To *confirm* a claim is to check with the store that it is still valid.
 
 use std::collections::VecDeque;
 use std::sync::Arc;

@@ -3,17 +3,6 @@
 //! These notifications are called *hints*, because they only reduce latency. If a hint is lost, the
 //! node still finds the change in the store. It polls the store every second, and also checks the
 //! store after its connection to another node is reset.
-//!
-//! A *lane* is one queue of tasks that need the same capability. A *batch* is one transaction over
-//! many queued tasks.
-//!
-//! Terms used here:
-//!
-//! * A task's *position* is its sort key within its lane, and its *provider* is the agent that runs
-//!   it.
-//! * A *consumer group* is a set of subscribers of a realtime channel, only one of which should
-//!   process each message.
-//! * The *sweeper* is the periodic job that handles timeouts and other due work.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, OnceLock};

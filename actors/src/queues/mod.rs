@@ -1,10 +1,9 @@
 //! Runs the work queues on one node. No node owns a queue. Any node may change any task, because
 //! the task's state machine runs under the store's row locks.
 //!
-//! One actor, the [`QueueDispatcher`], groups the work into *batches*. A batch is one transaction.
-//! It applies the workers' requests since the previous batch, adds new tasks, and assigns tasks to
-//! all free slots. A task, its timeline and its payments therefore change together. An assignment
-//! of a task to a worker is called a *claim*.
+//! One actor, the [`QueueDispatcher`], groups the work into batches. A batch applies the workers'
+//! requests since the previous batch, adds new tasks, and assigns tasks to all free slots. A task,
+//! its timeline and its payments therefore change together.
 //!
 //! Nodes notify each other of new or changed work with [`QueueHints`]. The [`Sweeper`] also polls
 //! every second, in case a hint is lost. Deadlines use the cluster's clock, and not the database's.
@@ -21,12 +20,20 @@
 //! After a database failover, the node does the same, because the store may have forgotten that a
 //! claim has ended. [`Witnesses`] finds the tasks that have lost commits.
 //!
-//! A *direct task* names its provider and has no queue options. It gets no row in the table `work`
-//! until one of the provider's workers claims it. This saves a write. The cost is that every direct
-//! task sends a hint to all nodes.
+//! A direct task gets no row in the table `work` until one of the provider's workers claims it.
+//! This saves a write. The cost is that every direct task sends a hint to all nodes.
 //!
-//! A *consumer group* is a set of subscribers of a realtime channel, only one of which should
-//! process each message. The groups' messages use the same queues as tasks.
+//! The messages of consumer groups use the same queues as tasks.
+//!
+//! Terms used in this folder:
+//!
+//! * A `JobEvent` is an input to a job's state machine. A job's *position* is its sort key within
+//!   its lane.
+//! * The *planner* tracks the free slots of this node's workers, and decides which lanes to *scan*
+//!   (search in the store) for jobs.
+//! * A *candidate* is an agent, together with the facts that determine which tasks it may claim.
+//! * A *limit counter* tracks how much of a rule's limit is used.
+//! * A *holder id* identifies a node's heartbeat row in the store.
 
 mod caller;
 mod calls;

@@ -1,18 +1,8 @@
-//! Follows up on a committed batch (one transaction over many queued tasks). It updates this node's
-//! timers, metrics and quotas, and passes each change to the [`BatchListener`].
+//! Follows up on a committed batch. It updates this node's timers, metrics and quotas, and passes
+//! each change to the [`BatchListener`].
 //!
-//! Terms used here:
-//!
-//! * A *job* is a queue entry, usually a task. Its *effects* list what the batch did to it. For
-//!   example, `Parked` means that the task began to wait without a worker, and `Settle` that its
-//!   worker was paid or its client refunded.
-//! * A *turn* is the task that answers one message of a conversation.
-//! * A *cleanup* is a task that starts after the task that registered it has ended.
-//! * A *hiring* is a request that gives one agent a task at that agent's listed price.
-//! * A *dead letter* is a task that ran out of tries or missed its deadline, and has not been
-//!   retried.
-//! * A task's *provider* is the agent that runs it. The *sweeper* is the periodic job that handles
-//!   timeouts and other due work.
+//! A job's *effects* list what the batch did to it. For example, `Parked` means that the task began
+//! to wait without a worker, and `Settle` that its worker was paid or its client refunded.
 
 use std::sync::Arc;
 

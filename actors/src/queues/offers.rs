@@ -2,12 +2,6 @@
 //! meant for online agents that claim tasks one at a time. An agent with a pool of workers gets no
 //! offers, because tasks are assigned to its free slots automatically. One node sends the offers
 //! for the entire cluster.
-//!
-//! A *lane* is one queue of tasks that need the same capability.
-//!
-//! A task's *client* is the agent (account) that submitted the task, and its *provider* is the
-//! agent that runs the task. A *candidate* is an agent, together with the facts that determine
-//! which tasks it may claim.
 
 use std::collections::hash_map::Entry;
 use std::collections::{HashMap, HashSet};

@@ -2,8 +2,7 @@
 //! takes linear time, so each node keeps an estimate: its last count, plus the changes that it has
 //! made since.
 //!
-//! A *job* is a queue entry: a task, or a realtime message. An *owner* is the id of the account
-//! that the job counts against, such as a user or an app.
+//! An *owner* is the id of the account that the job counts against, such as a user or an app.
 
 use std::collections::HashMap;
 use std::sync::Arc;

@@ -1,13 +1,8 @@
-//! Runs a batch (one transaction over queued tasks) outside the dispatcher, the actor that runs all
-//! other batches.
+//! Runs a batch outside the dispatcher, which runs all other batches.
 //!
 //! Schedules and external events use separate batches. So does any child task or conversation turn
 //! that the store might reject or be slow to write. In a shared batch, such a task could fail or
 //! delay other tasks.
-//!
-//! A *job* is a queue entry, usually a task. A `JobEvent` is an input to the job's state machine. A
-//! *hint* tells all nodes about new or changed work in the queues, so that they need not wait for
-//! their next poll.
 
 use std::sync::Arc;
 

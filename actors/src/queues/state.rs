@@ -1,6 +1,4 @@
-//! The state that all parts of a node's queues share. It survives a crash of the dispatcher, the
-//! actor that assigns tasks to workers. The *sweeper* is the periodic job that handles timeouts and
-//! other due work.
+//! The state that all parts of a node's queues share. It survives a crash of the dispatcher.
 
 use std::collections::HashSet;
 use std::fmt;

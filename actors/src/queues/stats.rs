@@ -1,16 +1,12 @@
-//! Computes the statistics of lanes (the queues of tasks that need the same capability), such as
-//! the numbers of waiting tasks and available workers. Counting takes linear time, so counts are
-//! cached briefly.
+//! Computes the statistics of lanes, such as the numbers of waiting tasks and available workers.
+//! Counting takes linear time, so counts are cached briefly.
 //!
 //! Terms used here:
 //!
-//! * A task's *client* is the agent (account) that submitted the task, and its *provider* is the
-//!   agent that runs the task.
-//! * A *candidate* is an agent, together with the facts that determine which tasks it may claim.
 //! * A task's *audience* says which agents may claim it. A `Viewer` is the agent or user whose
 //!   permissions decide which agents are visible.
-//! * The *planner* tracks what this node knows about each lane, such as the lowest *position* (sort
-//!   key) of a waiting task.
+//! * The planner tracks what this node knows about each lane, such as the lowest position of a
+//!   waiting task.
 
 use std::collections::hash_map::Entry;
 use std::collections::{HashMap, HashSet};

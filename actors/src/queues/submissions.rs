@@ -1,15 +1,12 @@
 //! Stores new queued tasks.
 //!
-//! Most tasks join the dispatcher's next batch (one transaction over many tasks). That same
-//! transaction can also assign them to a free worker. If the store might reject a task or be slow
-//! to write it, the task gets its own transaction, so that it cannot fail or delay a batch.
+//! Most tasks join the dispatcher's next batch. That same transaction can also assign them to a
+//! free worker. If the store might reject a task or be slow to write it, the task gets its own
+//! transaction, so that it cannot fail or delay a batch.
 //!
 //! Terms used here:
 //!
-//! * A *job* is a queue entry, usually a task. A `JobEvent` is an input to the job's state machine.
 //! * A `Tick` event only makes a job apply its due timeouts and any pending cancellation.
-//! * A *turn* is the task that answers one message of a conversation.
-//! * A *lane* is one queue of tasks that need the same capability (kind of work).
 //! * `store_alone` and `add_child_alone` give a task its own transaction. `streams.on_task_changed`
 //!   discards the stream state that was prepared for a task, in case the task was not stored.
 

@@ -2,16 +2,9 @@
 //! work, recovers the claims of dead nodes, and polls the queues in case a notification about new
 //! work was lost.
 //!
-//! A *job* is a queue entry, usually a task. A *lane* is one queue of jobs that need the same
-//! capability.
-//!
 //! Terms used here:
 //!
-//! * A *rule* limits the tasks that have certain tags, and a *limit counter* tracks how much of
-//!   that limit is used.
-//! * A *candidate* is an agent, together with the facts that determine which tasks it may claim.
-//! * A *holder id* identifies a node's heartbeat row in the store. An *orphaned* claim belongs to a
-//!   node whose heartbeat has stopped.
+//! * An *orphaned* claim belongs to a node whose heartbeat has stopped.
 //! * *Singleton jobs* are the periodic jobs that only one node of the cluster runs.
 
 use std::collections::HashSet;

@@ -4,7 +4,7 @@
 //! A *witness* is anybody who saw a commit, and outlived the failover. There are three kinds:
 //!
 //! * A worker says what the server has confirmed to it, when it reconnects or is asked.
-//! * A node remembers what its batches (queue transactions) have committed.
+//! * A node remembers what its batches have committed.
 //! * A stream knows which chunks it has acknowledged, and calls `WorkClaims::commit_lost`.
 //!
 //! `protocol/src/tasks/lifecycle/machine/failover.rs` decides on the tasks that have no witness.

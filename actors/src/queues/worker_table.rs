@@ -1,20 +1,13 @@
 //! Tracks the workers on this node, and the tasks that their sockets have claimed. A worker is
 //! either a socket or one HTTP request that waits for tasks.
 //!
-//! The store is the source of truth for claims. This table is updated after each *batch*, which is
-//! one transaction over many queued tasks.
+//! The store is the source of truth for claims. This table is updated after each batch.
 //!
-//! A *job* is a queue entry, usually a task, and a *lane* is one queue of jobs. The *holder id*
-//! identifies this node's heartbeat row in the store. Each stored claim includes that id, so that
-//! other nodes can recover the claim if this node dies.
+//! Each stored claim includes this node's holder id, so that other nodes can recover the claim if
+//! this node dies.
 //!
-//! Terms used here:
-//!
-//! * The *planner* tracks the free slots of this node's workers, and decides which lanes to *scan*
-//!   (search in the store) for jobs. A job's *position* is its sort key within its lane.
-//! * A *candidate* is an agent, together with the facts that determine which tasks it may claim.
-//! * A worker's *load* counts its claims, and those among them that are *suspect* because their job
-//!   may have crashed an earlier worker.
+//! A worker's *load* counts its claims, and those among them that are *suspect* because their job
+//! may have crashed an earlier worker.
 
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::sync::Arc;

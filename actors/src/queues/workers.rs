@@ -1,13 +1,7 @@
-//! Registers a worker with the queues, either for the life of a socket or for one HTTP request. A
-//! *lane* is one queue of tasks that need the same capability.
+//! Registers a worker with the queues, either for the life of a socket or for one HTTP request.
 //!
-//! Terms used here:
-//!
-//! * A *job* is a queue entry, usually a task. A `JobEvent` is an input to the job's state machine.
-//! * A *candidate* is an agent, together with the facts that determine which tasks it may claim.
-//! * A *trigger* is an agent's handler for incoming messages, offers or votes. The `private_lane`
-//!   holds the tasks that are addressed to one agent, or the messages of one consumer group
-//!   (subscribers that share the messages of a realtime channel).
+//! A *trigger* is an agent's handler for incoming messages, offers or votes. The `private_lane`
+//! holds the tasks that are addressed to one agent, or the messages of one consumer group.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;

@@ -1,9 +1,5 @@
 //! Manages realtime apps and their keys. Each change is also applied to the caches and the open
 //! connections of every node.
-//!
-//! An *app* is one developer's product, with its own keys, channels and limits. A *peer* is a
-//! client of the realtime (publish/subscribe) channels. An app's *meter* holds its usage counters
-//! and its cached settings.
 
 use std::sync::Arc;
 

@@ -1,18 +1,14 @@
-//! The bridge lets a peer (a client of the realtime channels) message agents, see which agents are
-//! online, and read the streams of tasks. It is used only in apps that are *bound to agents*, which
-//! means that agents can connect to the app as peers.
+//! The bridge lets a peer message agents, see which agents are online, and read the streams of
+//! tasks. It is used only in apps that are *bound to agents*, which means that agents can connect
+//! to the app as peers.
 //!
 //! Those features are served over Phoenix channels, so the bridge opens Phoenix sockets inside the
 //! process and translates between the two protocols. The usual permissions and limits therefore
 //! apply, and streams and presence need no second implementation. The cost is the memory of up to
 //! two extra sockets per peer. [`muster_protocol::realtime::bridge`] maps the names and events.
 //!
-//! Terms used here:
-//! * A *grant* is the identity and the permissions that a peer's token gives it.
-//! * An app's *meter* holds its usage counters and its cached settings.
-//! * A *sink* is the write side of a connection, with a bounded queue.
-//! * A *mount* is one of the server's WebSocket endpoints, each of which serves its own set of
-//!   topics.
+//! A *mount* is one of the server's WebSocket endpoints, each of which serves its own set of
+//! topics.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, OnceLock, Weak};

@@ -9,11 +9,7 @@
 //! peer is a stranger, so its message to an agent is held back until the agent's settings are known.
 //! A message with an idempotency key is held back until the key is stored.
 //!
-//! Terms used here:
-//! * A *peer* is a client of the realtime (publish/subscribe) channels.
-//! * A *grant* is the identity and the permissions that a peer's token gives it.
-//! * An app's *meter* holds its usage counters and its cached settings.
-//! * An agent's *address* is its cached record, which lists its handlers.
+//! An agent's *address* is its cached record, which lists its handlers.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Once};

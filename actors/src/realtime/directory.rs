@@ -1,5 +1,4 @@
-//! Finds the connections of a peer (a realtime client, identified by its app and peer id), and
-//! sends frames to them on all nodes.
+//! Finds the connections of a peer by its app and peer id, and sends frames to them on all nodes.
 
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher, RandomState};

@@ -2,9 +2,7 @@
 //! end users, the agent that serves those users may connect, and the key that issued the token is
 //! not revoked. Erasing an end user also ends the tokens that were issued before the erasure.
 //!
-//! An *end user* is a person who uses a developer's product, and is trusted less than the
-//! developer's backend. An *app* is one developer's product, with its own keys, channels and
-//! limits.
+//! An end user is trusted less than the developer's backend.
 
 use std::sync::Arc;
 

@@ -1,7 +1,4 @@
 //! Closes realtime connections shortly before their tokens expire.
-//!
-//! A *peer* is a client of the realtime (publish/subscribe) channels. A *grant* is the identity and
-//! the permissions that a peer's token gives it.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};

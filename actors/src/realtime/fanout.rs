@@ -1,6 +1,5 @@
 //! Sends a published message to the three kinds of recipients: the channel's ordinary subscribers,
-//! the subscribers of wildcard patterns, and groups (sets of subscribers that divide the messages
-//! among themselves).
+//! the subscribers of wildcard patterns, and groups.
 
 use std::sync::Arc;
 

@@ -1,14 +1,9 @@
-//! Delivers messages to groups whose members acknowledge each message. A group is a set of
-//! subscribers that divide a channel's messages among themselves. A member chooses this mode by
-//! subscribing with `slots`, which is the number of messages that it can process at once.
+//! Delivers messages to groups whose members acknowledge each message. A member chooses this mode
+//! by subscribing with `slots`, which is the number of messages that it can process at once.
 //!
 //! The group's messages go through a work queue, and each member is a worker on that queue. A
 //! member *claims* a message when it receives it. The message stays stored until the member
 //! acknowledges it, and goes to another member if the first member is lost.
-//!
-//! A *peer* is a client of the realtime (publish/subscribe) channels. A *sink* is the write side of
-//! a connection, with a bounded queue. A `Job` is one item of a work queue, and a `Lane` identifies
-//! the queue.
 
 use std::sync::Arc;
 use std::time::Duration;

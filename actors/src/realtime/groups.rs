@@ -3,9 +3,6 @@
 //!
 //! Members are tracked in presence, so every node knows all members. The publishing node picks a
 //! member round-robin. If that member has left in the meantime, the member's node picks another.
-//!
-//! *Presence* is the list of who is connected to a topic, which all nodes share. A *room* is this
-//! node's set of subscribers to one channel.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

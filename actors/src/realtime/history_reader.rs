@@ -1,5 +1,4 @@
-//! Reads the stored messages of a channel that has history enabled. A channel numbers its messages
-//! with consecutive sequence numbers (seqs).
+//! Reads the stored messages of a channel that has history enabled.
 
 use muster_protocol::base::ids::AppId;
 use muster_protocol::base::json::Json;

@@ -1,8 +1,6 @@
 //! Stores the messages of channels that have history enabled, and the idempotency keys of messages
 //! on other channels. The pending messages of all channels share one transaction. A message is
 //! delivered and acknowledged only after it has been committed.
-//!
-//! An *app* is one developer's product, with its own keys, channels and limits.
 
 use std::sync::Arc;
 

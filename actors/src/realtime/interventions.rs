@@ -1,9 +1,6 @@
 //! Manages interventions, which are questions that wait for a person's answer. A question is stored
 //! until it is settled: answered, cancelled or expired. It is sent to each of the person's
 //! connections, including those that open later.
-//!
-//! A *peer* is a client of the realtime (publish/subscribe) channels. An *app* is one developer's
-//! product, with its own keys, channels and limits.
 
 use std::sync::Arc;
 use std::time::Duration;

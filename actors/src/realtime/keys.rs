@@ -1,8 +1,5 @@
 //! A short-lived cache of the keys of realtime apps. Many connections use the same key, so most
 //! lookups need no store query.
-//!
-//! An *app* is one developer's product, with its own keys, channels and limits. The *principal* is
-//! the authenticated identity of a connection.
 
 use std::sync::Arc;
 

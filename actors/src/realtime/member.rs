@@ -1,13 +1,6 @@
 //! One subscriber of a channel, with the messages that are buffered for it. A new subscriber first
 //! receives the member list, then the history that it requested, and then the messages that were
-//! published in the meantime. Sending stored messages is called a *replay*. On a channel with
-//! history, each message has a sequence number (seq).
-//!
-//! Terms used here:
-//! * A *peer* is a client of the realtime (publish/subscribe) channels.
-//! * A *group* is a set of subscribers that divide a channel's messages among themselves.
-//! * A *sink* is the write side of a connection, with a bounded queue.
-//! * *Presence* is the list of who is connected to a topic, which all nodes share.
+//! published in the meantime. Sending stored messages is called a *replay*.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -1,13 +1,14 @@
-//! The realtime channels at `/v1`. A client, called a *peer*, belongs to an *app* and can subscribe
-//! to the app's channels, publish to them, and send direct messages to other peers.
+//! The realtime channels at `/v1`. A peer belongs to an app and can subscribe to the app's
+//! channels, publish to them, and send direct messages to other peers.
 //!
 //! Each channel maps to a topic in both [`crate::pubsub`] and [`crate::presence`]. This module adds
 //! the ordering that these clients expect: existing members learn of a new member before its
 //! subscription is confirmed, and the member list follows the confirmation in one frame.
 //!
-//! *Presence* is the list of who is connected to a topic, which all nodes share. An app's *meter*
-//! holds its usage counters and its cached settings. A *question* is a stored request that waits
-//! for a person's answer.
+//! A *grant* is the identity and the permissions that a peer's token gives it. An app's *meter*
+//! holds its usage counters and its cached settings. A channel with *history* stores its messages,
+//! and numbers them with consecutive sequence numbers (seqs). A *question* here is an intervention:
+//! a stored request that waits for a person's answer.
 //!
 //! # Layout
 //! A module uses only modules from its own line and the lines above it.

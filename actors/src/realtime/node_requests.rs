@@ -3,13 +3,6 @@
 //!
 //! Requests and replies are ordinary pubsub messages, so they arrive after the sender's earlier
 //! presence updates. A node that does not reply in time is skipped.
-//!
-//! Terms used here:
-//! * A *peer* is a client of the realtime (publish/subscribe) channels.
-//! * An *app* is one developer's product, with its own keys, channels and limits.
-//! * *Presence* is the list of who is connected to a topic, which all nodes share.
-//! * A *question* is a stored request that waits for a person's answer.
-//! * A *group* is a set of subscribers that divide a channel's messages among themselves.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};

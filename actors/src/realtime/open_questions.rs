@@ -1,7 +1,5 @@
 //! Tracks whether an app may have questions that wait for a person's answer. Most apps have none,
 //! and their new connections then need no store query.
-//!
-//! An *app* is one developer's product, with its own keys, channels and limits.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 

@@ -1,8 +1,5 @@
 //! Delivers messages to pattern subscriptions, such as `rooms/*`. A connection with patterns
 //! receives every message of its app, and filters the messages by channel name.
-//!
-//! A *peer* is a client of the realtime (publish/subscribe) channels. An *app* is one developer's
-//! product, with its own keys, channels and limits.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicUsize, Ordering};

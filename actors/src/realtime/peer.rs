@@ -1,13 +1,5 @@
-//! One WebSocket connection of a peer, which is a client of the realtime channels. This module
-//! starts and ends the connection, and passes each incoming frame to the type that handles it.
-//!
-//! Terms used here:
-//! * An *app* is one developer's product, with its own keys, channels and limits.
-//! * A *grant* is the identity and the permissions that a peer's token gives it.
-//! * An app's *meter* holds its usage counters and its cached settings.
-//! * A *sink* is the write side of a connection, with a bounded queue.
-//! * A *group* is a set of subscribers that divide a channel's messages among themselves.
-//! * A *question* is a stored request that waits for a person's answer.
+//! One WebSocket connection of a peer. This module starts and ends the connection, and passes each
+//! incoming frame to the type that handles it.
 
 use std::net::IpAddr;
 use std::sync::{Arc, OnceLock, Weak};

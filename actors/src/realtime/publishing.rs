@@ -1,13 +1,5 @@
 //! Publishes a message to a channel, for both WebSocket and REST clients. It checks permissions and
 //! limits, delivers the message, and counts it against the app's monthly quota.
-//!
-//! Terms used here:
-//! * A *peer* is a client of the realtime (publish/subscribe) channels.
-//! * An *app* is one developer's product, with its own keys, channels and limits.
-//! * A *grant* is the identity and the permissions that a peer's token gives it.
-//! * An app's *meter* holds its usage counters and its cached settings.
-//! * A channel with *history* stores its messages, and gives each a sequence number (seq).
-//! * A *group* is a set of subscribers that divide a channel's messages among themselves.
 
 use std::sync::Arc;
 

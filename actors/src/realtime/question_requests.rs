@@ -1,12 +1,7 @@
-//! Handles a connection's requests about interventions, which are questions that wait for a
-//! person's answer. Every request needs the store, so each runs in its own task.
+//! Handles a connection's requests about interventions. Every request needs the store, so each runs
+//! in its own task.
 //!
-//! Terms used here:
-//! * A *peer* is a client of the realtime (publish/subscribe) channels.
-//! * An *app* is one developer's product, with its own keys, channels and limits.
-//! * A *grant* is the identity and the permissions that a peer's token gives it.
-//! * A *sink* is the write side of a connection, with a bounded queue.
-//! * `meter.questions` remembers whether the app may have open questions.
+//! `meter.questions` remembers whether the app may have open questions.
 
 use std::sync::Arc;
 

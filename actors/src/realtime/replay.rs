@@ -1,5 +1,4 @@
-//! Calculates which stored messages to replay to a subscriber of a channel with history. A channel
-//! numbers its messages with consecutive sequence numbers (seqs).
+//! Calculates which stored messages to replay to a subscriber of a channel with history.
 
 use std::time::Duration;
 

@@ -19,8 +19,6 @@
 //!
 //! A client can notice a dead connection before the node does. A new subscription therefore first
 //! pings the peer's other connections, and has the positions of the silent ones stored.
-//!
-//! A *peer* is a client of the realtime (publish/subscribe) channels.
 
 use std::cmp::Reverse;
 use std::sync::Arc;

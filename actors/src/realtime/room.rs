@@ -6,13 +6,6 @@
 //! A single node can list the members from its rooms, so it creates no entries until a member with
 //! the `presence` permission joins. This saves one presence entry per subscriber on channels that
 //! only broadcast.
-//!
-//! Terms used here:
-//! * A *peer* is a client of the realtime (publish/subscribe) channels.
-//! * *Presence* is the list of who is connected to a topic, which all nodes share.
-//! * A channel with *history* stores its messages, and gives each a sequence number (seq).
-//! * A *group* is a set of subscribers that divide a channel's messages among themselves.
-//! * A *sink* is the write side of a connection, with a bounded queue.
 
 mod history_delivery;
 

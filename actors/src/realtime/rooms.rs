@@ -1,11 +1,4 @@
-//! Finds and creates rooms, and lists and counts the peers in a channel. A room is this node's set
-//! of subscribers to one channel.
-//!
-//! Terms used here:
-//! * A *peer* is a client of the realtime (publish/subscribe) channels.
-//! * *Presence* is the list of who is connected to a topic, which all nodes share.
-//! * A channel with *history* stores its messages, and gives each a sequence number (seq).
-//! * An app's *meter* holds its usage counters and its cached settings.
+//! Finds and creates rooms, and lists and counts the peers in a channel.
 
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;

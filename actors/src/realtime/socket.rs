@@ -1,10 +1,6 @@
 //! The WebSocket of one realtime connection. It holds the peer's identity, writes frames to the
 //! peer, and limits the rate of the peer's own frames. It knows nothing about channels, so every
 //! other module can use it.
-//!
-//! A *peer* is a client of the realtime (publish/subscribe) channels. A *sink* is the write side of
-//! a connection, with a bounded queue. A *question* is a stored request that waits for a person's
-//! answer.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU16, Ordering};

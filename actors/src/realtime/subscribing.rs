@@ -11,18 +11,8 @@
 //! unresponsive, the wait is up to two seconds longer. If more than 1 MiB arrives during the wait,
 //! the connection is closed as too slow.
 //!
-//! Terms used here:
-//! * A *peer* is a client of the realtime (publish/subscribe) channels.
-//! * A *grant* is the identity and the permissions that a peer's token gives it.
-//! * A *room* is this node's set of subscribers to one channel.
-//! * *Presence* is the list of who is connected to a topic, which all nodes share.
-//! * A *group* is a set of subscribers that divide a channel's messages among themselves.
-//! * A channel with *history* stores its messages, and gives each a sequence number (seq).
-//! * The *bridge* serves the special channels that stand for task streams and for the list of
-//!   online agents.
-//! * An app's *meter* holds its usage counters and its cached settings.
-//! * A request's *generation* is a counter that shows whether a newer request for the same name has
-//!   replaced it.
+//! A request's *generation* is a counter that shows whether a newer request for the same name has
+//! replaced it.
 
 use std::sync::Arc;
 

@@ -1,8 +1,4 @@
 //! The table of one realtime connection's subscriptions.
-//!
-//! A *peer* is a client of the realtime (publish/subscribe) channels. A channel with *history*
-//! stores its messages, and gives each a sequence number (seq). A *pattern* is a channel name with
-//! wildcards, such as `rooms/*`.
 
 use std::sync::Arc;
 

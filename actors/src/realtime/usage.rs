@@ -1,13 +1,6 @@
 //! Counts each realtime app's connections and its messages per calendar month, and enforces the
 //! app's limits on both. Each app's counters are kept in a *meter*, which also caches the app
 //! settings that every message needs.
-//!
-//! Terms used here:
-//! * An *app* is one developer's product, with its own keys, channels and limits.
-//! * A *peer* is a client of the realtime (publish/subscribe) channels.
-//! * A channel with *history* stores its messages, and gives each a sequence number (seq).
-//! * A *group* is a set of subscribers that divide a channel's messages among themselves.
-//! * An *intervention* is a question that waits for a person's answer.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};

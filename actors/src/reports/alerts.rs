@@ -15,7 +15,6 @@
 //! Terms used here:
 //!
 //! * *Singleton jobs* are the periodic jobs that only one node of the cluster runs.
-//! * `Figures` holds the analytics counters of one time interval.
 //! * A *dead letter* is a message that ran out of retries without being acknowledged.
 //! * An agent is *stalled* if it has many open tasks and has completed none recently.
 //! * A *payment channel* holds two agents' deposits for small payments. Either agent can *dispute*

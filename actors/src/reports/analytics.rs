@@ -6,8 +6,8 @@
 //! store is unavailable, counters accumulate in memory up to a limit. Further counts are dropped,
 //! and reported in a metric.
 //!
-//! `Figures` holds the counters of one agent and capability (kind of work) for one time interval.
-//! The totals over all agents are stored under the special agent id `global_totals_id()`.
+//! `Figures` holds the counters of one agent and capability for one time interval. The totals over
+//! all agents are stored under the special agent id `global_totals_id()`.
 
 mod benchmarks;
 

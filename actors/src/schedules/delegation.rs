@@ -2,12 +2,8 @@
 //! can create schedules, and *post* (add) turns to a conversation. It can do so only for the end
 //! user and the conversation of its own task.
 //!
-//! Terms used here:
-//!
-//! * A *turn* is the task that answers one message of a conversation.
-//! * A `ConversationOwner` is an agent, together with the name of an end user (`external_client`)
-//!   if the agent acts for one.
-//! * A task's *client* is the agent that submitted it.
+//! A `ConversationOwner` is an agent, together with the name of an end user (`external_client`) if
+//! the agent acts for one.
 
 use muster_protocol::agents::agent::Agent;
 use muster_protocol::base::amount::Amount;

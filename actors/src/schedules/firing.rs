@@ -1,13 +1,7 @@
 //! Starts the tasks of schedules that are due, and of schedules that a client runs manually. A
 //! *firing* is the update of one schedule, together with the task that it starts.
 //!
-//! Terms used here:
-//!
-//! * A *schedule* starts a task at given times, on behalf of the agent that created it (its
-//!   *client*). To *declare* a schedule is to create or replace it.
-//! * Each declaration of a *debounced* schedule postpones its run, up to a latest time.
-//! * A `Pacer` pauses between the transactions of background work, so that requests are not
-//!   delayed.
+//! A schedule starts its tasks on behalf of the agent that created it (its *client*).
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;

@@ -17,12 +17,9 @@
 //! version, so frequent declarations could make every attempt to fire the schedule fail. A
 //! declaration that arrives after the latest time therefore fires the schedule first.
 //!
-//! In a conversation, a scheduled turn has an *instruction* instead of a user's message. Only
+//! In a conversation, a scheduled turn has an instruction instead of a user's message. Only
 //! workers and the backend see the instruction. `task_for_end_user` hides it from end users,
 //! and `Turn::from` hides it from protocol endpoints.
-//!
-//! A *turn* is the task that answers one message of a conversation. An *end user* is a person who
-//! uses an app that is built on this server, and has no account of their own.
 
 pub mod delegation;
 mod firing;

@@ -3,9 +3,6 @@
 //!
 //! Terms used here:
 //!
-//! * A *hiring* is a request that gives one agent a task at that agent's listed price.
-//! * A *handoff* is a message that offers a task to another agent.
-//! * A *cleanup* is a task that starts after the task that registered it has ended.
 //! * A *deal* is a price negotiation or a team vote.
 //! * A task is *stalled* if the agent that should run it has been offline for a long time.
 //! * The *sweeper* handles the timeouts of queued tasks.

@@ -3,7 +3,6 @@
 //!
 //! Terms used here:
 //!
-//! * A *turn* is the task that answers one message of a conversation.
 //! * `external_client` is the name of the end user on whose behalf a task was submitted.
 //! * `parse_checked` rejects unknown fields. `parse_object` reads only a part of a payload.
 

@@ -2,9 +2,9 @@
 //! chunk to the store and to the readers, and makes sure that the task ends only after its last
 //! chunk.
 //!
-//! In a cluster, only one node does this: the stream's *owner*. On every other node that uses the
-//! stream, the same actor runs as a *follower*. [`StreamOwnership`] decides which role this node
-//! has, and its module explains the design. The actor passes it events and performs its effects.
+//! In a cluster, only the stream's owner node does this. On every other node that uses the stream,
+//! the same actor runs as a *follower*. [`StreamOwnership`] decides which role this node has, and
+//! its module explains the design. The actor passes it events and performs its effects.
 //!
 //! # Layout
 //! This file takes the commands from the inbox and routes them.

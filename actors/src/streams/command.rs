@@ -1,7 +1,4 @@
-//! The commands for the actor of a task's output stream. A `seq` is a chunk's sequence number.
-//!
-//! A task's *provider* is the agent that runs it. An *era* is a stretch of the database's history
-//! without a failover.
+//! The commands for the actor of a task's output stream.
 
 use muster_protocol::base::error_code::Refusal;
 use muster_protocol::base::ids::AgentId;

@@ -3,11 +3,7 @@
 //!
 //! The rate limit of a stream is counted separately on each node that receives its chunks.
 //!
-//! Terms used here:
-//!
-//! * A task's *provider* is the agent that runs it. A `Principal` is the authenticated caller, and
-//!   its `tenant` determines the caller's rate limits.
-//! * A *checkpoint* is state that a worker saves, so that a later attempt can continue from it.
+//! The principal's `tenant` determines the caller's rate limits.
 
 use std::sync::Arc;
 

@@ -4,12 +4,7 @@
 //! * To resend text after a restart of the stream. A restart discards only unfinished output, but
 //!   simple readers discard everything, and need the surviving text again.
 //!
-//! Terms used here:
-//!
-//! * *Parts* are the typed items of a task's output, such as text and tool calls.
-//! * A `seq` is the sequence number of a chunk of the task's output.
-//! * A *turn* is the task that answers one message of a conversation.
-//! * `keep_seq` is the seq of the last chunk that survives a restart.
+//! `keep_seq` is the seq of the last chunk that survives a restart.
 
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::TaskId;

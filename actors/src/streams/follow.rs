@@ -4,13 +4,7 @@
 //! The next events are read only when the consumer polls for them, so a slow consumer buffers at
 //! most one read.
 //!
-//! Terms used here:
-//!
-//! * A *protocol endpoint* accepts requests in another protocol, such as OpenAI's API, and turns
-//!   them into tasks.
-//! * A `seq` is the sequence number of a chunk of the task's output.
-//! * A task's *provider* is the agent that runs it. The stream's `tail` is a watch channel that
-//!   changes when there is more to read.
+//! The stream's `tail` is a watch channel that changes when there is more to read.
 
 use std::time::Duration;
 

@@ -5,16 +5,14 @@
 //! its witnesses with the store. A loaded stream does that by itself. The witnesses of unloaded
 //! streams are saved here, and are also compared when their stream is opened again.
 //!
-//! A *direct* task has no queue, and ends through its stream. The endings of such tasks are saved
-//! and compared too, because a provider never ends its task twice.
+//! A direct task ends through its stream. The endings of such tasks are saved and compared too,
+//! because a provider never ends its task twice.
 //!
 //! Only a limited number of witnesses and endings are saved. Each has a *mark*, which is a point in
 //! the order of this node's commits. The store is told the mark of each one that is dropped.
 //!
 //! A loss is reported to the work queue, which restarts or fails the task. Until that has happened,
 //! this node accepts no chunks for the task, because they would follow a hole.
-//!
-//! A stream's *head* is its stored state and newest chunks.
 
 use std::collections::HashSet;
 use std::sync::Arc;

@@ -2,7 +2,7 @@
 //! task's output, and each chunk has a sequence number (`seq`).
 //!
 //! Each stream that is in use has one actor, which is loaded from the store on first use and
-//! unloaded when idle. In a cluster, only one node, the stream's *owner*, assigns sequence numbers
+//! unloaded when idle. In a cluster, only the stream's owner node assigns sequence numbers
 //! and writes to the store. Chunks from WebSocket, REST and MCP all arrive through
 //! [`StreamService::emit`]. Readers start with [`StreamService::attach`], [`StreamService::read`]
 //! or [`StreamService::follow`].
@@ -24,14 +24,9 @@
 //!
 //! Terms used here:
 //!
-//! * A task's *client* is the agent (account) that submitted the task, and its *provider* is the
-//!   agent that runs the task.
-//! * A new attempt can *restart* the stream, which tells readers to discard the unfinished output
-//!   of the earlier attempt.
 //! * An *unopened* stream is one that this node has just created with its task, and that nobody has
 //!   used yet.
-//! * A stream's *head* is its stored state and newest chunks. Its *epoch* increases whenever a node
-//!   takes ownership in the store.
+//! * A stream's *head* is its stored state and newest chunks.
 
 pub mod ack;
 mod actor;

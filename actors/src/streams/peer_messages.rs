@@ -1,8 +1,5 @@
 //! Routes messages from other nodes to the actors of task streams. The messages stay in order even
 //! while a stream is being loaded or unloaded.
-//!
-//! `unopened` caches the streams that this node has created, and therefore owns, but that nobody has
-//! used yet.
 
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::node_key::NodeKey;

@@ -1,15 +1,6 @@
-//! The interface between task streams and the work queues. A worker *claims* a queued task in order
-//! to run it, and may write to the task's stream only while it has that claim. The queues notify a
-//! stream when they change its task.
-//!
-//! Terms used here:
-//!
-//! * *Server parts* are the entries that the server itself adds to a task's output stream, such as
-//!   the task's questions and their answers.
-//! * A `seq` is the sequence number of a chunk of the task's output.
-//! * In a cluster, one node *owns* a stream and writes it. `unopened` caches the streams that this
-//!   node has created and that nobody has used yet.
-//! * A `Job` is the task's queue entry, and a task's *provider* is the agent that runs it.
+//! The interface between task streams and the work queues. A worker may write to a queued task's
+//! stream only while it has a claim on the task. The queues notify a stream when they change its
+//! task.
 
 use std::sync::Weak;
 

@@ -4,13 +4,6 @@
 //! full falls behind. When the connection drains, the reader continues from its position, from
 //! memory or from the store, until it has caught up. No chunk is skipped, and no other reader has
 //! to wait. If the store has lost a chunk, the reader's stream ends with an error at that chunk.
-//!
-//! Terms used here:
-//!
-//! * *Parts* are the typed items of a task's output, such as text and tool calls.
-//! * A new attempt can *restart* the stream, which tells readers to discard the unfinished output
-//!   of the earlier attempt.
-//! * A `seq` is the sequence number of a chunk of the task's output.
 
 use std::sync::Arc;
 

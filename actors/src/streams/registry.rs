@@ -1,5 +1,4 @@
-//! The task streams that are loaded on this node, and what they share. A stream's *head* is its
-//! stored state and newest chunks.
+//! The task streams that are loaded on this node, and what they share.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};

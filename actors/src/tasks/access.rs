@@ -1,17 +1,5 @@
 //! Determines a caller's role in a task, and what the caller may see. Every protocol endpoint uses
 //! these checks. They load the records that the policy in `protocol/src/tasks/access.rs` needs.
-//!
-//! A task's client is the agent that submitted it, and its provider is the agent that runs it. The
-//! root is the top-level task of a tree of child tasks.
-//!
-//! Terms used here:
-//!
-//! * An agent's *owner* is the user to whom the agent belongs.
-//! * An *end user* is a person who uses an app that is built on this server, and has no account of
-//!   their own.
-//! * `NOBODY` is the placeholder provider of a task that no worker has claimed.
-//! * A *protocol endpoint* accepts requests in another protocol, such as OpenAI's API, and turns
-//!   them into tasks.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

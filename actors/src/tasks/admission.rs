@@ -1,12 +1,4 @@
 //! Checks whether a client may submit a task to a provider, and decides how the client pays.
-//!
-//! Terms used here:
-//!
-//! * A task's *client* is the agent (account) that submitted the task, and its *provider* is the
-//!   agent that runs the task.
-//! * An agent's *owner* is the user to whom the agent belongs.
-//! * An *agreement* is the result of a price negotiation between two agents.
-//! * A request's `up_to` is a maximum price, as opposed to a fixed `price`.
 
 use std::sync::Arc;
 

@@ -1,15 +1,5 @@
 //! Reports that a task was created or has ended. The reports go to the task's client and provider,
 //! to analytics and to traces.
-//!
-//! Terms used here:
-//!
-//! * A task's *client* is the agent (account) that submitted the task, and its *provider* is the
-//!   agent that runs the task.
-//! * `NOBODY` is the placeholder provider of a task that no worker has claimed.
-//! * A *hiring* is a request that gives one agent a task at that agent's listed price.
-//! * A task has a *trigger* if the server created it to handle an incoming message, offer or vote.
-//! * A *task channel* is the topic on which a task's client and provider exchange an input stream
-//!   and an output stream of chunks.
 
 use std::sync::Arc;
 

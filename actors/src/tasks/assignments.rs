@@ -1,16 +1,8 @@
 //! Loads a task's *assignment*, which is the data that a worker needs to run the task, such as the
-//! input and the step records. A worker receives the assignment when it *claims* the task, that is,
-//! takes it from the queue.
+//! input and the step records. A worker receives the assignment when it claims the task.
 //!
-//! A task is called *parked* while it is waiting and occupies no worker. A worker can read a parked
-//! task's assignment without claiming the task, in order to test new code against it. Such a test
-//! is called a *replay*.
-//!
-//! Terms used here:
-//!
-//! * A *checkpoint* is state that a worker saves, so that a later attempt can continue from it.
-//! * A *turn* is the task that answers one message of a conversation.
-//! * An agent's *owner* is the user to whom the agent belongs.
+//! A worker can read a parked task's assignment without claiming the task, in order to test new
+//! code against it. Such a test is called a *replay*.
 
 use std::borrow::Cow;
 use std::sync::Arc;

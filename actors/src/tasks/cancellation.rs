@@ -1,8 +1,4 @@
 //! Cancels a task, its descendants, or all tasks of a banned client.
-//!
-//! A task's *client* is the agent that submitted it. The *root* is the top-level task of a tree of
-//! child tasks. An *end user* is a person who uses an app that is built on this server, and has no
-//! account of their own.
 
 use std::sync::Arc;
 

@@ -2,21 +2,12 @@
 //!
 //! A handler runs again from its start after a crash, a wait or a retry, and then requests the same
 //! children again. This module finds the child that an earlier run created. It looks for the
-//! child's idempotency key, or for the child's id in a step record (the stored result of one step
-//! of the handler).
+//! child's idempotency key, or for the child's id in a step record.
 //!
 //! A completed child is reused, unless its undos have run. Such a child, and a failed or cancelled
 //! one, is *continued*, which means that a new task inherits its finished steps.
 //!
-//! Terms used here:
-//!
-//! * A *hiring* is a request that gives one agent a task at that agent's listed price.
-//! * A *handoff* is a message that offers a task to another agent.
-//! * A *cleanup* is a task that starts after the task that registered it has ended.
-//! * An agent's *owner* is the user to whom the agent belongs.
-//! * `external_client` is the name of the end user on whose behalf a task was submitted.
-//! * A retry's *predecessors* are the earlier tasks in its chain of retries. A retry request can
-//!   set `from` to the first step that should run again.
+//! A retry's *predecessors* are the earlier tasks in its chain of retries.
 
 use std::sync::Arc;
 

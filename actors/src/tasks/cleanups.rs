@@ -2,8 +2,6 @@
 //! task that starts after the running task has ended. The transaction that ends a task also submits
 //! its cleanups. An *undo* is a cleanup that reverses one step. This module also takes the workers'
 //! reports on whether their steps have stopped, for which cleanups wait.
-//!
-//! A *job* is a queue entry, usually a task. A `JobEvent` is an input to the job's state machine.
 
 use std::sync::Arc;
 

@@ -1,13 +1,7 @@
-//! Completes, fails or cancels a task. A queued task ends through the queue, and a direct task (one
-//! that was sent straight to an agent) ends through its stream. The caller must already have
-//! checked who may end the task.
+//! Completes, fails or cancels a task. A queued task ends through the queue, and a direct task ends
+//! through its stream. The caller must already have checked who may end the task.
 //!
-//! Terms used here:
-//!
-//! * A task's *client* is the agent (account) that submitted the task, and its *provider* is the
-//!   agent that runs the task.
-//! * A *job* is a queue entry, usually a task. A `JobEvent` is an input to the job's state machine.
-//! * A `Tick` event only makes a job apply its due timeouts and any pending cancellation.
+//! A `Tick` event only makes a job apply its due timeouts and any pending cancellation.
 
 use std::sync::Arc;
 

@@ -1,17 +1,11 @@
 //! Prepares a new task to continue where an ended task stopped. The new task is a retry, or a child
 //! of a retry.
 //!
-//! The new task inherits the ended task's files, its checkpoint, its step records (the stored results of the
-//! handler's steps) and its steering messages (corrections that a user sent while the task was
-//! running).
+//! The new task inherits the ended task's files, its checkpoint, its step records and its steering
+//! messages (corrections that a user sent while the task was running).
 //!
-//! Terms used here:
-//!
-//! * A *turn* is the task that answers one message of a conversation.
-//! * A *cleanup* is a task that starts after the task that registered it has ended. An
-//!   *undo* is a cleanup that reverses one step.
-//! * A request's `from` is the first step that should run again. Without it, the new task inherits
-//!   all finished steps up to the earliest one that was undone.
+//! A request's `from` is the first step that should run again. Without it, the new task inherits
+//! all finished steps up to the earliest one that was undone.
 
 use std::sync::Arc;
 

@@ -1,21 +1,8 @@
-//! Publishes the results of a committed batch (one transaction that changes many tasks). The events
-//! go to clients, and to workers that do not receive assignments over a socket.
+//! Publishes the results of a committed batch. The events go to clients, and to workers that do not
+//! receive assignments over a socket.
 //!
-//! Terms used here:
-//!
-//! * A *job* is a task's queue entry, and each `JobEffect` is one thing that the batch did to the
-//!   job. `Settle` means that the worker was paid or the client refunded.
-//! * A task's *client* is the agent (account) that submitted the task, and its *provider* is the
-//!   agent that runs the task.
-//! * A *turn* is the task that answers one message of a conversation.
-//! * A *parked* task is waiting for something, and occupies no worker.
-//! * A *hiring* is a request that gives one agent a task at that agent's listed price.
-//! * A *handoff* is a message that offers a task to another agent.
-//! * A task has a *trigger* if the server created it to handle an incoming message, offer or vote.
-//! * A *task channel* is the topic on which a task's client and provider exchange an input stream
-//!   and an output stream of chunks.
-//! * The *hirer topic* is the topic on which a user receives events about the tasks that the user's
-//!   agents have submitted.
+//! Each `JobEffect` is one thing that the batch did to a job. `Settle` means that the worker was
+//! paid or the client refunded.
 
 use std::cell::LazyCell;
 use std::sync::Arc;

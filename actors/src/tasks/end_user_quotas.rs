@@ -1,8 +1,5 @@
 //! Limits the stored bytes and the open turns of each end user, so that one end user cannot use up
 //! the quota of the whole app.
-//!
-//! An *end user* is a person who uses an app that is built on this server, and has no account of
-//! their own. A *turn* is the task that answers one message of a conversation.
 
 use std::sync::Arc;
 

@@ -4,13 +4,8 @@
 //! Each event gets its own transaction, so that a large event does not delay other tasks. That
 //! transaction stores the event and wakes the task.
 //!
-//! Terms used here:
-//!
-//! * A task's *client* is the agent (account) that submitted the task, and its *provider* is the
-//!   agent that runs the task.
-//! * `NOBODY` is the placeholder provider of a task that no worker has claimed.
-//! * An *inspector* is the caller that wants to read the events. Only events from a callback URL
-//!   have `headers`.
+//! An *inspector* is the caller that wants to read the events. Only events from a callback URL have
+//! `headers`.
 
 use std::sync::Arc;
 

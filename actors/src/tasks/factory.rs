@@ -1,16 +1,7 @@
 //! Validates a task request and builds the task, without storing it.
 //!
-//! Terms used here:
-//!
-//! * A task's *client* is the agent (account) that submitted the task, and its *provider* is the
-//!   agent that runs the task.
-//! * A *turn* is the task that answers one message of a conversation.
-//! * An *agreement* is the result of a price negotiation between two agents.
-//! * A *handoff* is a message that offers a task to another agent.
-//! * `task.queue` holds a task's queue options and state, and is `None` if the task was sent
-//!   straight to an agent.
-//! * A task's `links` connect it to its parent or its conversation. A request's `up_to` is a
-//!   maximum price, and its `audience` says which agents may claim the task.
+//! A task's `links` connect it to its parent or its conversation. A request's `audience` says which
+//! agents may claim the task.
 
 use std::sync::Arc;
 

@@ -1,15 +1,9 @@
 //! Decides who may upload, read and attach files, and who owns each file.
 //!
-//! Terms used here:
+//! To *attach* a file to a task is to record that the task refers to it. The task's participants
+//! may then read the file. An *inline* file is embedded in a document as a `data:` URL.
 //!
-//! * To *attach* a file to a task is to record that the task refers to it. The task's participants
-//!   may then read the file. An *inline* file is embedded in a document as a `data:` URL.
-//! * An *end user* is a person who uses an app that is built on this server, and has no account of
-//!   their own.
-//! * `external_client` is the name of the end user on whose behalf a task was submitted.
-//! * A *turn* is the task that answers one message of a conversation.
-//! * The store's *journal* is its temporary storage for new chunks of output. It must be cleared to
-//!   remove the last copies of erased data.
+//! The store's journal must be cleared to remove the last copies of erased data.
 
 use std::sync::Arc;
 

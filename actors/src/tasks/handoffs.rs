@@ -9,9 +9,6 @@
 //! message expires, so that a recipient that never responds cannot tie up the sender's money
 //! forever. However, a recipient that has already accepted the handoff or started work keeps the
 //! task.
-//!
-//! A task's *client* is the agent (account) that submitted the task, and its *provider* is the
-//! agent that runs the task.
 
 use std::sync::Arc;
 

@@ -1,9 +1,8 @@
 //! Creates, retries and lists hirings. A hiring is a request to `POST /agents/<did>/hire`, which
 //! gives one agent a task at that agent's listed price.
 //!
-//! A task's *client* is the agent (account) that submitted the task, and its *provider* is the
-//! agent that runs the task. The task's provider is the hired agent. `up_to` (a maximum price) and
-//! `agreement_id` (a negotiated price) are alternatives to a fixed price.
+//! The task's provider is the hired agent. `up_to` (a maximum price) and `agreement_id` (a
+//! negotiated price) are alternatives to a fixed price.
 
 use std::sync::Arc;
 use std::time::Duration;

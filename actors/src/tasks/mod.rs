@@ -1,8 +1,20 @@
 //! The services for tasks. Each service has one responsibility, and holds references only to the
-//! services that it calls. `docs/concepts.md` defines the terms that are used below, such as
-//! hiring, handoff and cleanup.
+//! services that it calls.
 //!
 //! `actors/src/node/task_services.rs` builds the services, from the lowest layer up.
+//!
+//! Terms used in this folder:
+//!
+//! * `NOBODY` is the placeholder provider of a task that no worker has claimed.
+//! * `external_client` is the name of the end user on whose behalf a task was submitted.
+//! * `task.queue` holds a task's queue options and state, and is `None` if the task was sent
+//!   straight to an agent.
+//! * A request's `up_to` is a maximum price, as opposed to a fixed `price`. An *agreement* is the
+//!   result of a price negotiation between two agents.
+//! * A task has a *trigger* if the server created it to handle an incoming message, offer or vote.
+//! * The *hirer topic* is the topic on which a user receives events about the tasks that the user's
+//!   agents have submitted.
+//! * A `JobEvent` is an input to a job's state machine.
 //!
 //! # Layout
 //! * `submitter` stores a new task, `factory` builds the task, and `admission` checks its provider,

@@ -1,14 +1,5 @@
 //! Stores and delivers notes. A note is a text message about a task, which the task's client, its
 //! provider or a user sends to the others.
-//!
-//! Terms used here:
-//!
-//! * A task's *client* is the agent (account) that submitted the task, and its *provider* is the
-//!   agent that runs the task.
-//! * `NOBODY` is the placeholder provider of a task that no worker has claimed.
-//! * A *hiring* is a request that gives one agent a task at that agent's listed price.
-//! * The *hirer topic* is the topic on which a user receives events about the tasks that the user's
-//!   agents have submitted.
 
 use std::sync::Arc;
 

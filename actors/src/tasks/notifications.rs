@@ -8,10 +8,6 @@
 //! Missed events are derived from the cursor and the task records. Notifications therefore survive
 //! a half-open connection, a killed node or a long absence, and a received notification is not
 //! repeated.
-//!
-//! A task's *client* is the agent (account) that submitted the task, and its *provider* is the
-//! agent that runs the task. A *hiring* is a request that gives one agent a task at that agent's
-//! listed price.
 
 mod feed;
 

@@ -1,12 +1,7 @@
 //! Reads tasks. The caller must check who may see the result.
 //!
-//! Terms used here:
-//!
-//! * A *checkpoint* is state that a worker saves, so that a later attempt can continue from it.
-//! * A *dead letter* is a task that ran out of tries or missed its deadline, and has not been
-//!   retried.
-//! * An *inline file* is a file that the client embedded in the input. The server stores it
-//!   separately, and *restores* it into the input when the task is read.
+//! An *inline file* is a file that the client embedded in the input. The server stores it
+//! separately, and *restores* it into the input when the task is read.
 
 use std::borrow::Cow;
 use std::sync::Arc;

@@ -1,13 +1,4 @@
 //! Gives a pending task to another provider.
-//!
-//! Terms used here:
-//!
-//! * A task's *client* is the agent (account) that submitted the task, and its *provider* is the
-//!   agent that runs the task.
-//! * `NOBODY` is the placeholder provider of a task that no worker has claimed.
-//! * `task.queue` holds a task's queue options and state, and is `None` if the task was sent
-//!   straight to an agent.
-//! * A *handoff* is a message that offers a task to another agent.
 
 use std::sync::Arc;
 

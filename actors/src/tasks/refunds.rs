@@ -3,9 +3,6 @@
 //!
 //! Each action gets its own transaction, because the ledger may reject a refund. In a shared batch,
 //! that would fail other tasks too.
-//!
-//! A task's *client* is the agent that submitted and paid for it, and its *provider* is the agent
-//! that ran it.
 
 use std::sync::Arc;
 

@@ -6,12 +6,6 @@
 //!
 //! Terms used here:
 //!
-//! * A task's *client* is the agent (account) that submitted the task, and its *provider* is the
-//!   agent that runs the task.
-//! * An agent's *owner* is the user to whom the agent belongs.
-//! * An *end user* is a person who uses an app that is built on this server, and has no account of
-//!   their own.
-//! * A *turn* is the task that answers one message of a conversation.
 //! * A `Respondent` is the role in which a caller answers: `Owner` may answer every question for the
 //!   client's side, and `Client` only those that are meant for end users. `Provider` answers the
 //!   questions for the worker's side.

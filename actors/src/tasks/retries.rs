@@ -1,16 +1,8 @@
 //! Retries a failed or cancelled task. The retry is a new task that inherits the finished steps of
 //! the original. A request can set `from` to the first step that should run again.
 //!
-//! Terms used here:
-//!
-//! * A task's *client* is the agent (account) that submitted the task, and its *provider* is the
-//!   agent that runs the task.
-//! * A *turn* is the task that answers one message of a conversation.
-//! * A *cleanup* is a task that starts after the task that registered it has ended.
-//! * An *agreement* is the result of a price negotiation between two agents.
-//! * `NOBODY` is the placeholder provider of a task that no worker has claimed.
-//! * A conversation's turns form a tree. A *branch* is one path through that tree, and the *head*
-//!   is the last turn of the current branch.
+//! A conversation's turns form a tree. A *branch* is one path through that tree, and the *head* is
+//! the last turn of the current branch.
 
 use std::sync::Arc;
 

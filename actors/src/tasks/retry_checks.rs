@@ -1,14 +1,8 @@
 //! Rejects a retry if it could not correctly continue the original task. Each error says what the
 //! client can do instead.
 //!
-//! Terms used here:
-//!
-//! * A retry is a new task that inherits the step records of a failed task. Its `from` option names
-//!   the first step that should run again.
-//! * A task's *client* is the agent that submitted it. The *root* is the top-level task of a tree
-//!   of child tasks.
-//! * A *callback URL* lets another system send an event to a task. A `Call` step is one that
-//!   submits a child.
+//! A *callback URL* lets another system send an event to a task. A `Call` step is one that submits
+//! a child.
 
 use std::collections::HashSet;
 use std::sync::Arc;

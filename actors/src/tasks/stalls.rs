@@ -1,6 +1,5 @@
-//! Detects stalled tasks. A task is stalled if its provider (the agent that should run it) has been
-//! offline for a long time. The task's client is notified when the task stalls, and again when the
-//! provider returns.
+//! Detects stalled tasks. A task is stalled if its provider has been offline for a long time. The
+//! task's client is notified when the task stalls, and again when the provider returns.
 //!
 //! Only the node that runs the cluster's singleton jobs performs these checks. It records each
 //! stall in the store, so that the stall is reported once. An offline provider still counts as

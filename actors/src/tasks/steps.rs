@@ -1,8 +1,7 @@
 //! Reads a task's steps, their results and the log of the task's handler, and hides the parts that
 //! the caller may not see.
 //!
-//! The caller is called the *inspector*, and can be the operator, a user or an agent. A task's
-//! *provider* is the agent that runs the task.
+//! The caller is called the *inspector*, and can be the operator, a user or an agent.
 
 use std::collections::HashMap;
 use std::sync::Arc;

@@ -1,13 +1,4 @@
 //! Creates a task for a client: builds it, stores it and announces it.
-//!
-//! Terms used here:
-//!
-//! * A task's *client* is the agent (account) that submitted the task, and its *provider* is the
-//!   agent that runs the task.
-//! * `task.queue` holds a task's queue options and state, and is `None` if the task was sent
-//!   straight to an agent.
-//! * A *protocol endpoint* accepts requests in another protocol, such as OpenAI's API, and turns
-//!   them into tasks.
 
 use std::sync::Arc;
 

@@ -1,6 +1,4 @@
 //! Publishes notifications that a conversation, or an owner's list of conversations, has changed.
-//!
-//! A *turn* is the task that answers one message of a conversation.
 
 use muster_protocol::base::ids::ConversationId;
 use muster_protocol::base::json::Json;

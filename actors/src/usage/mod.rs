@@ -1,8 +1,8 @@
 //! The service that records what tasks use, such as tokens, and stops a task when its budget is
-//! spent. A budget belongs to a *root* task, and also covers that task's descendants.
+//! spent. A budget belongs to a root task, and also covers that task's descendants.
 //!
 //! A budget's `waits` list the tasks that sleep until the budget is raised, and `grants` counts how
-//! often it has been raised. A *rule* is an owner's limit on the tasks with certain tags.
+//! often it has been raised.
 
 mod writer;
 

@@ -1,14 +1,5 @@
-//! Handles the frames that arrive from a host, which is a process that runs hosted agents. A frame
-//! belongs to a running instance of an agent, to a call to another agent, or to a *tunnel* (a
-//! client connection that the host opens through its own socket).
-//!
-//! Terms used here:
-//!
-//! * A *hosted agent* is a long-lived object with state, such as a chat room. Its code is a
-//!   *class*, and each named object of the class is an *instance*.
-//! * A *run* lasts from the start of an instance on a host until the instance stops.
-//! * An instance's *owner* is the node that queues its events, and starts and stops it.
-//! * The *link* counts the host's frames, so that none is lost or repeated after a reconnect.
+//! Handles the frames that arrive from a host. A frame belongs to a running instance of an agent,
+//! to a call to another agent, or to a tunnel.
 
 use std::sync::Arc;
 

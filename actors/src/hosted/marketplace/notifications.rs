@@ -1,6 +1,5 @@
 //! Listens on a hosted agent's Phoenix topics, and forwards the agent's events and messages to its
-//! code. This is one job of the agent's *stand-in*, which is the proxy that connects to Muster on
-//! the agent's behalf.
+//! code. This is one job of the agent's stand-in.
 
 use std::collections::{HashSet, VecDeque};
 use std::sync::{Arc, Weak};

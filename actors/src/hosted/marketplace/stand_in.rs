@@ -1,14 +1,7 @@
-//! A *stand-in* is a proxy that acts as a worker for one hosted agent. The agent's code runs in a
-//! separate process, called a *host*. This module runs one attempt of a task: it sends the task to
-//! the code, and appends the code's output to the task's stream.
+//! A stand-in acts as a worker for one hosted agent. This module runs one attempt of a task: it
+//! sends the task to the agent's code, and appends the code's output to the task's stream.
 //!
-//! Terms used here:
-//!
-//! * A *hosted agent* is a long-lived object with state, such as a chat room. Its code is a
-//!   *class*, and each named object of the class is an *instance*.
-//! * An *offer* announces a host's classes and free capacity to all nodes.
-//! * A *principal* is an authenticated identity with its permissions.
-//! * A `Refusal` is an API error.
+//! A `Refusal` is an API error.
 
 use std::collections::VecDeque;
 use std::sync::Arc;

@@ -1,9 +1,7 @@
 //! The actor that delivers one agent's messages on this node. It runs the store calls that the
 //! mailbox's state machine requests, and pushes the messages to the agent's connections.
 //!
-//! A message's `seq` is its number in the recipient's queue. A message is *in flight* from its
-//! first push until it is *settled*, which means acknowledged, rejected or expired. A *hint* is
-//! another node's notification about new or settled messages.
+//! A message's `seq` is its number in the recipient's queue.
 
 use std::sync::Arc;
 use std::time::Duration;

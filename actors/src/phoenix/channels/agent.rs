@@ -1,13 +1,5 @@
 //! The topic `agent:<id>`, on which an agent receives its own events, works on tasks and writes
 //! stream chunks. Joining the topic puts the agent online.
-//!
-//! Terms used here:
-//! * A *push* is a message that the client sends on the topic.
-//! * The *subscriber* is the handle that sends events to the joined client, and its `open` method
-//!   accepts the join.
-//! * The *principal* is the authenticated identity of a connection.
-//! * *Presence* is the list of who is connected to a topic, which all nodes share.
-//! * A *chunk* is a small piece of a task's output.
 
 mod requests;
 mod work;

@@ -1,9 +1,5 @@
 //! The `analytics:…` topics, which provide statistics for one agent, for a user's agents or for all
 //! agents.
-//!
-//! A *push* is a message that the client sends on the topic. The *subscriber* is the handle that
-//! sends events to the joined client, and its `open` method accepts the join. The *principal* is
-//! the authenticated identity of a connection.
 
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::UserId;

@@ -4,13 +4,6 @@
 //! client can therefore join without presence (`{"presence": "none"}`) or with a filter. When an
 //! agent starts to match a client's filter, the client sees the agent join. When the agent stops
 //! matching, the client sees it leave.
-//!
-//! Terms used here:
-//! * *Presence* is the list of who is connected to a topic, which all nodes share.
-//! * The *principal* is the authenticated identity of a connection.
-//! * The *subscriber* is the handle that sends events to the joined client, and its `open` method
-//!   accepts the join.
-//! * A *capability* is a named kind of work that an agent offers.
 
 use std::collections::HashSet;
 

@@ -1,8 +1,5 @@
 //! The topic `hirer:<id>`, on which a user receives events about their tasks. A *hirer* is a user
 //! who has given a task to an agent, usually for a price.
-//!
-//! The *subscriber* is the handle that sends events to the joined client, and its `open` method
-//! accepts the join.
 
 use muster_protocol::agents::account::CredentialOwner;
 use muster_protocol::base::error_code::Refusal;

@@ -4,12 +4,7 @@
 //! Messages have their own rate limit (`limits.messages_per_agent`), whether they are signed or
 //! not. The much lower limit `limits.joins_per_agent` applies only to joins.
 //!
-//! Terms used here:
-//! * The *subscriber* is the handle that sends events to the joined client, and its `open` method
-//!   accepts the join.
-//! * The *principal* is the authenticated identity of a connection.
-//! * An agent's *mailbox* stores its messages until they are delivered.
-//! * A *verdict* is the recipient's acknowledgement or rejection of a message.
+//! A *verdict* is the recipient's acknowledgement or rejection of a message.
 
 use muster_protocol::agents::account::Scope;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};

@@ -5,9 +5,7 @@
 //! [`JoinedChannel::join`] applies those rules. A channel that must first read from the store
 //! applies them in its own `join`.
 //!
-//! The *principal* is the authenticated identity of a connection. The *subscriber* is the handle
-//! that sends events to the joined client, and its `open` method accepts the join. A *hirer* is a
-//! user who has given a task to an agent.
+//! A channel accepts a join by calling the subscriber's `open` method.
 
 mod agent;
 mod analytics;

@@ -1,9 +1,5 @@
 //! The topic `negotiation:<id>`, on which two agents exchange offers. Each offer is sent to the
 //! other party, and the outcome is sent to both.
-//!
-//! A *push* is a message that the client sends on the topic. The *subscriber* is the handle that
-//! sends events to the joined client, and its `open` method accepts the join. The *principal* is
-//! the authenticated identity of a connection.
 
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::NegotiationId;

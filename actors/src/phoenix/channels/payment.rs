@@ -2,10 +2,6 @@
 //! transfers.
 //!
 //! A *payment channel* is a deposit from which two agents make many small payments to each other.
-//!
-//! A *push* is a message that the client sends on the topic. The *subscriber* is the handle that
-//! sends events to the joined client, and its `open` method accepts the join. The *principal* is
-//! the authenticated identity of a connection.
 
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, PaymentChannelId};

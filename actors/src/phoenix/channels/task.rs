@@ -1,14 +1,11 @@
-//! The topic `task:<id>`, on which the two sides of a task stream data to each other. The *client*
-//! submitted the task and sends input. The *provider* runs the task and sends output. The topic is
-//! independent of `task_stream:<id>`, except that both report the end of the task.
+//! The topic `task:<id>`, on which the two sides of a task stream data to each other. The client
+//! sends input, and the provider sends output. The topic is independent of `task_stream:<id>`,
+//! except that both report the end of the task.
 //!
 //! A sender does not wait for a reply before its next push, so an event that ends the input, the
 //! output or the task can arrive while earlier chunks are still being stored. Such an event waits
 //! for those chunks. The events `error` and `cancel` are relayed to the other side. In addition,
 //! both sides receive `task_failed` or `task_cancelled`.
-//!
-//! A *push* is a message that the client sends on the topic. The *principal* is the authenticated
-//! identity of a connection. A *tenant* is the account against which limits are counted.
 
 use std::collections::VecDeque;
 

@@ -1,8 +1,5 @@
 //! The topic `task_stream:<id>`, which delivers a task's output from a position that the reader
 //! chooses.
-//!
-//! The *subscriber* is the handle that sends events to the joined client, and its `open` method
-//! accepts the join. The *principal* is the authenticated identity of a connection.
 
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::TaskId;

@@ -1,8 +1,6 @@
 //! The topic `team:<id>`, on which a team's members exchange messages, vote and share knowledge.
 //!
-//! A *push* is a message that the client sends on the topic. The *subscriber* is the handle that
-//! sends events to the joined client, and its `open` method accepts the join. A *team* is a named
-//! group of agents.
+//! A *team* is a named group of agents.
 
 use std::collections::BTreeMap;
 

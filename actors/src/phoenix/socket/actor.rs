@@ -1,10 +1,8 @@
-//! The actors of a Phoenix connection. A *join* is the connection's subscription to one topic. A
-//! join has an actor only while its handler is waiting, for example for the store. One socket actor
-//! supervises the join actors. All of these actors stop when no handler is waiting, which saves
-//! memory on idle connections.
+//! The actors of a Phoenix connection. A join has an actor only while its handler is waiting, for
+//! example for the store. One socket actor supervises the join actors. All of these actors stop
+//! when no handler is waiting, which saves memory on idle connections.
 //!
-//! A join's *subscriber* is the handle that sends events to the client. The subscriber is *pending*
-//! until the join request has been answered.
+//! A join's subscriber is *pending* until the join request has been answered.
 
 use std::sync::Arc;
 

@@ -1,7 +1,4 @@
 //! Connects a Phoenix socket to the WebSocket event loop, by implementing [`SocketHandler`].
-//!
-//! A *sink* is the write side of a connection, with a bounded queue. A *tenant* is the account
-//! against which limits are counted. A *join* is the connection's subscription to one topic.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

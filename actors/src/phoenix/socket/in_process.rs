@@ -1,9 +1,5 @@
 //! A Phoenix connection without a network socket, for adapters that translate other protocols into
 //! Phoenix messages. The same authorisation rules and limits apply as to a real connection.
-//!
-//! A *mount* is one of the server's WebSocket endpoints, each of which serves its own set of
-//! topics. The *principal* is the authenticated identity of a connection. A *sink* is the write
-//! side of a connection, with a bounded queue.
 
 use std::io::{self, IoSlice};
 use std::sync::{Arc, OnceLock, Weak};

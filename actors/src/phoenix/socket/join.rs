@@ -18,8 +18,7 @@
 //! If a client joins the same topic twice in a row, both requests get a reply, because the new join
 //! waits for the reply of the old join.
 //!
-//! The join's *subscriber* is the handle that sends events to the client, and its *channel* is the
-//! topic-specific state. To *charge* a join is to count it against a rate limit.
+//! The join's *channel* is the topic-specific state.
 
 use std::collections::VecDeque;
 use std::panic::{AssertUnwindSafe, catch_unwind};

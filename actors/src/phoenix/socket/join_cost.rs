@@ -10,8 +10,7 @@
 //! an agent can use `limits.joins_per_agent` on every node.
 //!
 //! The *main socket* (`Mount::Main`) is the WebSocket endpoint for discovery, messages and
-//! `task:<id>` topics. A task's *client* is the agent that submitted it, and its *provider* is the
-//! agent that runs it.
+//! `task:<id>` topics.
 
 use std::collections::HashMap;
 

@@ -1,5 +1,5 @@
-//! A connection that speaks the Phoenix Channels protocol. Each topic that the client has joined (a
-//! *join*) handles its messages in order.
+//! A connection that speaks the Phoenix Channels protocol. Each topic that the client has joined
+//! handles its messages in order.
 //!
 //! The connection's event loop, in the `node` crate, passes each message to
 //! [`PhoenixSocket::receive`], which routes it with the I/O-free [`JoinedTopics`]. Heartbeats and
@@ -7,15 +7,7 @@
 //! an actor only while its handler is waiting for something. The socket's own actor supervises
 //! those actors. A crash of one join is reported to the client and does not affect other joins.
 //!
-//! Terms used here:
-//! * A *push* is a message that the client sends on the topic.
-//! * A *mount* is one of the server's WebSocket endpoints, each of which serves its own set of
-//!   topics.
-//! * The *principal* is the authenticated identity of a connection.
-//! * A *tenant* is the account against which limits are counted.
-//! * A *sink* is the write side of a connection, with a bounded queue.
-//! * The *session* is the table of the connection's joins, and each join's *subscriber* is the
-//!   handle that sends events to the client.
+//! The *session* is the table of the connection's joins.
 
 mod actor;
 mod handler;

@@ -3,9 +3,6 @@
 //! A reconnecting client sends its backlog of chunks all at once, and rejecting some of them would
 //! leave gaps in the text. Such pushes are delayed instead, which slows the client down. If a
 //! client stays above the rate, its pushes are eventually rejected.
-//!
-//! A *push* is a message that a client sends on a Phoenix topic, and a *chunk* is a small piece of
-//! a task's output.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;

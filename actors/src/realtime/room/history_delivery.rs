@@ -3,8 +3,6 @@
 //! node or a returning subscriber has missed are read from the store.
 //!
 //! Terms used here:
-//! * A *room* is this node's set of subscribers to one channel.
-//! * A *sink* is the write side of a connection, with a bounded queue.
 //! * The room's *reorder buffer* holds back messages that arrive early, and its *position* is the
 //!   last seq that it has delivered.
 //! * A *gap* is a range of seqs that have not arrived.

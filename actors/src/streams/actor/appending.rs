@@ -5,12 +5,10 @@
 //! Terms used here:
 //!
 //! * The `log` holds the stream's newest chunks in memory.
-//! * A task's *provider* is the agent that runs it. Only the provider may write chunks.
-//! * An *attempt* is one run of a queued task, and a `ChunkClaim` says which attempt sent a chunk.
-//!   Its `is_last` flag marks a flush request, which has no content. Its `resume` flag means that
-//!   the attempt continues the output of the earlier attempt instead of discarding it.
-//! * A *checkpoint* is state that a worker saves, so that a later attempt can continue from it.
-//! * A *turn* is the task that answers one message of a conversation.
+//! * Only the task's provider may write chunks.
+//! * A `ChunkClaim` says which attempt sent a chunk. Its `is_last` flag marks a flush request,
+//!   which has no content. Its `resume` flag means that the attempt continues the output of the
+//!   earlier attempt instead of discarding it.
 
 use std::collections::{BTreeSet, HashMap};
 

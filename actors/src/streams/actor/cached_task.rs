@@ -1,8 +1,8 @@
 //! A stream's copy of its task.
 //!
-//! When a worker takes a task from a queue, it *claims* the task, which starts a new numbered
-//! attempt. A [`ChunkClaim`] says which attempt sent a chunk. The queue can end a claim at any time,
-//! so the stream rejects the chunks of earlier attempts.
+//! Each claim of a task starts a new numbered attempt. A [`ChunkClaim`] says which attempt sent a
+//! chunk. The queue can end a claim at any time, so the stream rejects the chunks of earlier
+//! attempts.
 
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::AgentId;

@@ -7,8 +7,6 @@
 //!
 //! Terms used here:
 //!
-//! * A new attempt can *restart* the stream, which tells readers to discard the unfinished output
-//!   of the earlier attempt.
 //! * A reader with `reads_parts` understands typed output, and keeps the text that survives a
 //!   restart. Other readers discard everything.
 //! * A stream's *generation* changes after the store has lost commits, which invalidates the

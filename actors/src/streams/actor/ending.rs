@@ -4,8 +4,8 @@
 //! After a reassignment, the former provider loses access to the stream. Its subscriptions are
 //! closed (`phx_close`), and its chunks that are still in flight are rejected.
 //!
-//! A task's *provider* is the agent that runs it, and `by` is the agent that made the request. A
-//! request is a *retry* if an earlier copy of it may already have been applied.
+//! `by` is the agent that made the request. A request is a *retry* if an earlier copy of it may
+//! already have been applied.
 
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::AgentId;

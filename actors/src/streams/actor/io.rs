@@ -1,9 +1,8 @@
 //! A stream's messages to other nodes, and the store calls that it runs in the background. The
 //! result of such a call returns to the stream's actor as a command.
 //!
-//! A stream's *head* is its stored state and newest chunks. A *witness* is the newest chunk that
-//! this node knows to be committed. Comparing a head with the witness shows whether a database
-//! failover has lost chunks. The *era* is a number that changes with each failover.
+//! Comparing a stream's head with its witness (see `losses`) shows whether a database failover has
+//! lost chunks.
 
 use std::sync::Arc;
 use std::time::Duration;

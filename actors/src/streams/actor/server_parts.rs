@@ -6,14 +6,9 @@
 //! parts as soon as it sees the new count. The parts therefore come before the chunks of any later
 //! attempt, and no reader sees the changed task without its parts.
 //!
-//! Terms used here:
-//!
-//! * The `log` holds the stream's newest chunks in memory. Its *summary* holds totals over all
-//!   chunks, such as their size and the number of server parts. The summary is incomplete until the
-//!   chunks that are only in the store have been read.
-//! * A new attempt can *restart* the stream, which tells readers to discard the unfinished output
-//!   of the earlier attempt.
-//! * A *turn* is the task that answers one message of a conversation.
+//! The `log` holds the stream's newest chunks in memory. Its *summary* holds totals over all
+//! chunks, such as their size and the number of server parts. The summary is incomplete until the
+//! chunks that are only in the store have been read.
 
 use muster_protocol::cluster::stream_ownership::OwnershipEvent;
 use muster_protocol::streams::chunk::NewChunk;

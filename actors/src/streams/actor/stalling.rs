@@ -1,5 +1,5 @@
 //! Notifies the readers of a task's output stream when the task *stalls*, which means that its
-//! provider (the agent that should run it) has been offline for a long time.
+//! provider has been offline for a long time.
 
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;

@@ -1,5 +1,4 @@
-//! Submits a stream's new chunks to the store, and handles the results. A `seq` is the sequence
-//! number of a chunk.
+//! Submits a stream's new chunks to the store, and handles the results.
 //!
 //! The chunks of local workers are acknowledged directly from the callback of the store's commit,
 //! without waking the stream's actor. The actor learns of the commit the next time that it runs.

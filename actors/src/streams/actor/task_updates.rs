@@ -4,8 +4,8 @@
 //! stream's actor. That saves one transaction for each task. The queue flushes the stream before
 //! its transaction, and notifies the stream afterwards.
 //!
-//! A `seq` is the sequence number of a chunk. A stream's *generation* changes when its seqs may have
-//! been reused, which invalidates the readers' positions.
+//! A stream's *generation* changes when its seqs may have been reused, which invalidates the
+//! readers' positions.
 
 use muster_protocol::base::error_code::ErrorCode;
 use muster_protocol::cluster::stream_ownership::OwnershipEvent;

@@ -15,12 +15,7 @@
 //!
 //! Terms used here:
 //!
-//! * A *task channel* is the topic on which a task's client and provider exchange an input stream
-//!   and an output stream of chunks.
-//! * A task's *client* is the agent (account) that submitted the task, and its *provider* is the
-//!   agent that runs the task.
-//! * A stream's `trailer` is set once its sender has completed it. `needs_notification` is true if
-//!   the agent has never received anything from the stream.
+//! * `needs_notification` is true if the agent has never received anything from the stream.
 //! * A new attempt of the task can *restart* the output, which discards the earlier output.
 
 mod live;

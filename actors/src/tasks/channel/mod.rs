@@ -10,14 +10,9 @@
 //! subscription, or if the connection was full. A channel therefore needs no owner node, and a lost
 //! publication only causes a delay.
 //!
-//! Terms used here:
-//!
-//! * A task's *client* is the agent (account) that submitted the task, and its *provider* is the
-//!   agent that runs the task.
-//! * A *checkpoint* is state that a worker saves, so that a later attempt can continue from it.
-//! * A stream's `trailer` holds its final size and checksum, and is set once the sender has
-//!   completed the stream. A chunk's `seq` is the number that its sender chose, which can differ
-//!   from its order of arrival.
+//! A stream's `trailer` holds its final size and checksum, and is set once the sender has completed
+//! the stream. A chunk's `seq` is the number that its sender chose, which can differ from its order
+//! of arrival.
 
 mod feed;
 mod writer;

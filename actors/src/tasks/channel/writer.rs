@@ -1,9 +1,5 @@
 //! Stores the chunks of task channels. The pending chunks of many tasks share one transaction. Each
 //! chunk is acknowledged and published once it has been committed.
-//!
-//! A *task channel* is the topic on which a task's client and provider exchange an input stream and
-//! an output stream of chunks. A task's *client* is the agent (account) that submitted the task,
-//! and its *provider* is the agent that runs the task.
 
 use std::sync::Arc;
 

@@ -7,7 +7,6 @@
 //!
 //! Terms used here:
 //!
-//! * A *hiring* is a request that gives one agent a task at that agent's listed price.
 //! * An *invitation* is a pending request that an agent take part in something, such as a
 //!   negotiation. Invitations are replayed after the task events.
 //! * `LISTED_MS` is how long a cursor lists recent notifications individually, because changes can

@@ -1,9 +1,5 @@
 //! The events on `agent:<id>` that mirror REST requests. With them, an agent creates and reads
 //! tasks and conversation turns, and answers a task's questions.
-//!
-//! A *turn* is the task that answers one user message in a conversation. The *principal* is the
-//! authenticated identity of a connection. A *tenant* is the account against which limits are
-//! counted.
 
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::wire::topic::event;

@@ -1,11 +1,8 @@
 //! The events on `agent:<id>` with which a worker claims tasks from a queue, and then renews,
-//! releases, completes or fails them. A *claim* is a worker's exclusive right to run a task. The
-//! worker loses the claim unless it keeps renewing it.
+//! releases, completes or fails them. The worker loses a claim unless it keeps renewing it.
 //!
 //! Terms used here:
-//! * A *capability* is a named kind of work.
 //! * A worker's *slots* are the number of tasks that it can run at once.
-//! * A `Job` is a task together with its state in the queue.
 //! * A *lease* is the time until which a claim stays valid without a renewal.
 
 use std::collections::HashMap;

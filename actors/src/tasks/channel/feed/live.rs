@@ -1,14 +1,8 @@
 //! Sends newly published events of a task channel to one subscriber, and starts a catch-up from the
 //! store if the subscriber has fallen behind.
 //!
-//! Terms used here:
-//!
-//! * A *task channel* is the topic on which a task's client and provider exchange an input stream
-//!   and an output stream of chunks.
-//! * A task's *client* is the agent (account) that submitted the task, and its *provider* is the
-//!   agent that runs the task.
-//! * The *feed* is the subscriber's delivery state. It has one cursor for each stream, with the
-//!   numbers of the last chunk that was sent and of the newest chunk that exists.
+//! The subscriber's feed has one cursor for each stream, with the numbers of the last chunk that
+//! was sent and of the newest chunk that exists.
 
 use muster_protocol::base::delivery_cursor::LiveDelivery;
 use muster_protocol::base::error_code::ErrorCode;
