@@ -1,9 +1,8 @@
-//! Divides the node's request slots, store access and memory fairly among tenants. A tenant is one
-//! user with all of their agents, or one IP address for anonymous clients. A tenant that has used
-//! up its quota waits for its own earlier requests, and so does not slow down other tenants.
+//! Divides the node's request slots, store access and memory fairly among tenants. A tenant that
+//! has used up its quota waits for its own earlier requests, and so does not slow down other
+//! tenants.
 //!
-//! Throughout the server, a `Refusal` is an error that is sent to the client. An end user is a
-//! person who uses a developer's product without having a Muster account.
+//! Throughout the server, a `Refusal` is an error that is sent to the client.
 
 use std::collections::HashMap;
 use std::sync::{Arc, OnceLock};

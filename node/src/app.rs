@@ -2,8 +2,7 @@
 //! per-address limits.
 //!
 //! `Core` holds the services for tasks, agents and messages. `Realtime` serves publish/subscribe
-//! channels, `HostedAgents` serves long-lived objects that users write as classes, and `Erasure`
-//! deletes an account's data. A `Refusal` is an error that is sent to the client.
+//! channels, `HostedAgents` serves hosted agents, and `Erasure` deletes an account's data.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::{Arc, Once};

@@ -1,9 +1,8 @@
 //! Defines the metrics of the HTTP server and the store, each with its name, unit, labels and help
 //! text.
 //!
-//! Some help texts use terms of this project. A *capability* is a named kind of work, and each
-//! capability has its own task queue. A *rule* is a limit that a user sets on tasks. *The
-//! ownerless* means all agents that belong to no user. Those agents share one storage quota.
+//! In the help texts, *the ownerless* means all agents that belong to no user. Those agents share
+//! one storage quota.
 
 use std::sync::LazyLock;
 use std::sync::atomic::AtomicU64;

@@ -1,10 +1,9 @@
 //! A node's lifecycle: starts the store, actors, listeners and jobs, and shuts them down
 //! gracefully.
 //!
-//! A node is one server process. A graceful shutdown is called a *drain*: the node stops accepting
-//! work, and finishes its current work or hands it over. For example, a draining node moves its
-//! tasks' output streams and its hosted agents to another node, because each of them lives on only
-//! one node at a time.
+//! A graceful shutdown is called a *drain*: the node stops accepting work, and finishes its current
+//! work or hands it over. For example, a draining node moves its tasks' output streams and its
+//! hosted agents to another node, because each of them lives on only one node at a time.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;

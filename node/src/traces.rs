@@ -6,7 +6,7 @@
 //! span ids.
 //!
 //! A task's `caller` is the `traceparent` of the request that submitted it. Its `usage` maps each
-//! *meter* (a named counter, such as tokens or cost) to an amount in millionths.
+//! meter to an amount in millionths.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};

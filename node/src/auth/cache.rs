@@ -1,8 +1,5 @@
 //! Caches credential lookups, so that the node can recognise a returning client without reading the
 //! store, even while someone at the same address is guessing secrets.
-//!
-//! A lockout is a period in which an IP address is throttled because it sent too many wrong
-//! secrets.
 
 use std::sync::Arc;
 

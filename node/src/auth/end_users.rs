@@ -1,11 +1,10 @@
-//! Verifies the tokens of end users, the people who use an app without having a Muster account.
+//! Verifies the tokens of end users.
 //!
 //! A token is a JWT that is signed either with one of the app's secrets, or by the app's identity
 //! provider. A client sends an identity provider's token as `<app id>:<jwt>`.
 //!
-//! An app is a developer's product, as registered with Muster. An end user's `targets` are the
-//! capabilities (kinds of work) and agents that the user may call. Tags are labels on the user's
-//! tasks, such as `org=acme`, to which limits can be attached.
+//! An end user's `targets` are the capabilities and agents that the user may call. Tags are labels
+//! on the user's tasks, such as `org=acme`, to which limits can be attached.
 
 mod claims;
 

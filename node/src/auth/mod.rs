@@ -9,9 +9,7 @@
 //! that send stream chunks, and for every request from a locked-out address. Every request is still
 //! checked for revocation, so a revoked credential is never accepted from the cache.
 //!
-//! A user is a developer's account, and an agent is the account of a program. A user can own
-//! agents, and can act as any of them. A `Principal` is the authenticated identity with its
-//! permissions (`scopes`).
+//! A user can own agents, and can act as any of them.
 
 mod cache;
 pub mod end_users;

@@ -1,8 +1,7 @@
-//! Turns a checked credential into a principal (the caller's identity and permissions) and a tenant
-//! (the unit by which the node divides its capacity fairly, usually one user).
+//! Turns a checked credential into a principal and a tenant.
 //!
-//! Agents (the accounts of programs) normally count as the user who owns them. Agents without an
-//! owner share one tenant per IP address, unless the address is exempt from per-address limits.
+//! Agents normally count as the user who owns them. Agents without an owner share one tenant per IP
+//! address, unless the address is exempt from per-address limits.
 
 use std::net::IpAddr;
 

@@ -7,8 +7,7 @@
 //! To measure an existing node, pass `--url`. The command ignores `MUSTER_URL`, so that nobody puts
 //! load on a real node by accident.
 //!
-//! A *chunk* is one piece of a task's streamed output, and a *provider* is the agent that runs the
-//! task. A `Join` is a WebSocket that has joined one Phoenix topic.
+//! A `Join` is a WebSocket that has joined one Phoenix topic.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;

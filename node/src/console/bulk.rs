@@ -2,7 +2,6 @@
 //! tasks match before it changes any of them. The tasks are selected only by the fields of this
 //! page's form.
 //!
-//! The console is the server's web interface. An `Administrator` is the person who is signed in.
 //! `external_client` is the API's name for the end user on whose behalf a task was submitted.
 
 use axum::response::Response;

@@ -1,6 +1,5 @@
 //! The charts of the last hour on the overview page of the web console. A `Figures` value holds the
-//! task statistics of one minute. A chunk is one piece of a task's streamed output, usually one
-//! token.
+//! task statistics of one minute.
 
 use muster_protocol::admin::report::format_duration;
 use muster_protocol::reports::analytics::{Figures, sum};

@@ -4,9 +4,6 @@
 //! A worker accepts a task only if the agent that sent the task has the same owner as the worker.
 //! The playground therefore registers its own agent under the worker's owner, and sends the test
 //! messages as that agent. The playground never writes to another agent's conversation.
-//!
-//! Each message in a conversation creates a task, called a *turn*. The agent that sent the message
-//! is the turn's *client*, and the agent that answers is its *provider*.
 
 use muster_actors::tasks::access::{TaskRequester, TurnSender};
 use muster_protocol::admin;

@@ -1,10 +1,6 @@
 //! Handles the console's forms. Every change goes through [`submit`], which checks the request's
 //! origin.
 //!
-//! The console is the server's web interface. The signed-in `Administrator` is either a user, who
-//! manages only their own agents, or the operator of the server. For the operator, `user()` is
-//! `None`.
-//!
 //! Most forms do their work by calling a REST handler. Those handlers expect an agent or its owner
 //! as the caller. `caller_on_behalf_of(agent)` builds such a caller, so that the operator can use
 //! the forms too.

@@ -4,9 +4,6 @@
 //! The page is rendered on a timer, and not whenever its data changes. The cost of an open page
 //! therefore does not grow with the server's traffic, and the code that delivers messages does no
 //! extra work. A page that is slow to render is rendered less often.
-//!
-//! The console is the server's web interface, and an `Administrator` is the person who is signed
-//! in. A `Sink` is the socket's queue of outgoing frames.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;

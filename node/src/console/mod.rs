@@ -5,9 +5,8 @@
 //! endpoints. The console therefore has the same access rules as the REST API. Links and forms work
 //! without JavaScript.
 //!
-//! The signed-in `Administrator` is either a user or the operator of the server. A task's client is
-//! the agent that submitted it, and its provider is the agent that runs it. A `Refusal` is an error
-//! that is sent to the browser.
+//! The signed-in `Administrator` is either a user, who sees and manages only their own data, or the
+//! operator of the server, for whom `user()` is `None`.
 
 mod bulk;
 mod charts;

@@ -1,7 +1,6 @@
 //! The console page of one negotiation, with its offers, its agreed price and its tasks.
 //!
-//! The signed-in `Administrator` is either the operator of the server, for whom `user()` is `None`, or
-//! a user. As in the API, a user sees a negotiation only if they own one of its two agents.
+//! As in the API, a user sees a negotiation only if they own one of its two agents.
 
 use muster_protocol::base::error_code::ErrorCode;
 use muster_protocol::base::ids::{AgreementId, NegotiationId};

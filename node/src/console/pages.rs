@@ -1,10 +1,7 @@
 //! Loads the data of each console page as JSON for the templates. A page has a `view` (which
 //! template to show), a `title`, the view's own data, and `sections`, each of which is a table.
 //!
-//! The signed-in `Administrator` is either a user, who sees only their own data, or the operator of
-//! the server, for whom `user()` is `None`. Tasks wait in one queue per *capability* (a named kind
-//! of work), and a *pool* is the group of connected workers that offer a capability. A top-level
-//! task is a task that no other task started.
+//! A *pool* is the group of connected workers that offer a capability.
 
 use http::Uri;
 use muster_protocol::admin::live::WorkerPoolRow;

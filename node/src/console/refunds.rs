@@ -1,7 +1,7 @@
 //! The console's forms that refund, accept or dispute a paid task, and that resolve its dispute.
 //!
-//! The signed-in `Administrator` is either a user or the operator of the server. A user acts for
-//! their own agent. The operator can act for either party, and alone can resolve a dispute.
+//! A user acts for their own agent. The operator can act for either party, and alone can resolve a
+//! dispute.
 
 use http::HeaderMap;
 use muster_protocol::base::amount::Amount;

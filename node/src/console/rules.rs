@@ -1,9 +1,7 @@
 //! The console's forms that pause and resume queues, and delete rules. A pause is stored as a rule
 //! named `pause:<capability>` that allows no running tasks.
 //!
-//! A rule is a limit that a user sets on the tasks that have certain tags (labels). A capability is
-//! a named kind of work, and each capability has its own queue. Every task has its capability as a
-//! tag, so a rule can select one queue.
+//! Every task has its capability as a tag, so a rule can select one queue.
 
 use muster_protocol::admin::stored::StoredRow;
 use muster_protocol::admin::{ListFilter, StoredList};

@@ -1,8 +1,7 @@
 //! The console pages that list a task's steps, and that show one step with its result.
 //!
-//! The signed-in `Administrator` is either a user or the operator of the server, for whom `user()`
-//! is `None`. A task's client is the agent that submitted it. A `TaskInspector` says who is looking
-//! at the steps, which decides whether their results are shown.
+//! A `TaskInspector` says who is looking at the steps, which decides whether their results are
+//! shown.
 
 use muster_actors::tasks::access::TaskInspector;
 use muster_protocol::base::ids::TaskId;

@@ -1,10 +1,7 @@
 //! The console page of one task, and the form that answers the task's questions.
 //!
-//! A task can ask a person a question, and then waits for the answer. The page shows such questions
-//! together with the task's output, timeline, child tasks and usage (such as tokens or cost).
-//!
-//! The signed-in `Administrator` is either a user or the operator of the server. For the operator,
-//! `user()` is `None`.
+//! The page shows the questions together with the task's output, timeline, child tasks and usage
+//! (such as tokens or cost).
 
 use muster_protocol::admin::stored::TaskRow;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};

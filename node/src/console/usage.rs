@@ -1,9 +1,9 @@
-//! Builds the console's usage page. Tasks report what they use in named counters, called meters,
-//! such as `tokens` or `cost`. The page has a daily chart for each meter, and a table of totals.
+//! Builds the console's usage page. The page has a daily chart for each meter, and a table of
+//! totals.
 //!
 //! The totals are grouped by a tag, which is a label on a task. For example, `per=org` shows one
 //! total for the tasks with `org=acme`, and one for each other `org` value. By default, the totals
-//! are grouped by capability (the kind of work). Amounts are in millionths (`micros`).
+//! are grouped by capability. Amounts are in millionths (`micros`).
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;

@@ -6,8 +6,7 @@
 //! restriction, one hosted agent could set such large cookies that the node would reject every
 //! request from that browser.
 //!
-//! A hosted agent is an object that a user writes as a class, and that serves HTTP requests at
-//! `/agents/{class}/{name}`. `PREFIX` is `/agents/`.
+//! A hosted agent serves HTTP requests at `/agents/{class}/{name}`. `PREFIX` is `/agents/`.
 
 use std::borrow::Cow;
 

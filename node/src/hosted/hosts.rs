@@ -1,9 +1,6 @@
-//! The WebSocket handshake of a host. A host is a user's process that runs the code of hosted
-//! agents. A hosted agent is a long-lived object, such as a chat room, that a user writes as a
-//! class.
+//! The WebSocket handshake of a host.
 //!
-//! The host signs in with the key of an ordinary agent, which is a program's account. In this file,
-//! the socket's queue of outgoing frames is called the `sink`.
+//! The host signs in with the key of an ordinary agent.
 
 use std::net::IpAddr;
 use std::sync::Arc;

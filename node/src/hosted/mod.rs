@@ -1,9 +1,6 @@
 //! The HTTP side of hosted agents, at `/agents/{class}/{name}`. It authorizes clients, and opens
 //! their sockets or forwards their requests.
 //!
-//! A hosted agent is a long-lived object that users write as a class. Each named object of a class
-//! is an instance, and its code runs in a user's process, called a host.
-//!
 //! Each host declares which classes it runs, and who may access each class. `hosted.offers` holds
 //! those declarations.
 //!

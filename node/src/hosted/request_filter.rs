@@ -1,9 +1,6 @@
 //! Removes the server's own credentials and cookies from a request before the code of a hosted
 //! agent sees it. Requests can contain them because all hosted agents share this server's origin.
 //! They must be removed because the owners of hosted agents are not trusted.
-//!
-//! A hosted agent is an object that a user writes, and to which this server forwards HTTP requests
-//! and WebSocket connections.
 
 use std::borrow::Cow;
 

@@ -1,9 +1,8 @@
 //! Forwards HTTP requests to a hosted agent and streams its responses back.
 //!
-//! A hosted agent is a long-lived object that a user writes as a class. An `InstanceKey` names one
-//! such object. The object's code runs in a user's process, called a host.
+//! An `InstanceKey` names one instance.
 //!
-//! Each request counts against the memory quota of a user or an IP address, called the tenant.
+//! Each request counts against the memory quota of its tenant.
 
 use std::net::IpAddr;
 

@@ -1,8 +1,7 @@
 //! Serves the bytes of a stored file, with support for range requests. Files are stored in
 //! fixed-size pieces, and the next piece is read only when the client is ready for it.
 //!
-//! Each piece counts against the memory quota of the *tenant* (the user or IP address that is
-//! downloading) until it has been sent.
+//! Each piece counts against the memory quota of the downloading tenant until it has been sent.
 
 use std::ops::Range;
 use std::sync::Arc;

@@ -1,6 +1,6 @@
 //! Reads a request body within limits of size, time and memory. Each connection has its own budget
 //! for small bodies. A large body needs a permit from a memory pool that is divided fairly among
-//! tenants. A tenant is one user or, for anonymous clients, one IP address.
+//! tenants.
 
 use std::sync::Arc;
 use std::time::Duration;

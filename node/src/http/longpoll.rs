@@ -7,8 +7,7 @@
 //! transient error is therefore sent as a real HTTP error with no body, which every client retries.
 //!
 //! A long-poll *session* takes the place of one socket, and the client names it with a token in
-//! each request. A `Mount` is one of the URL paths at which the server accepts Phoenix sockets. A
-//! *tenant* is the user or IP address whose quotas a request uses.
+//! each request.
 
 use std::net::IpAddr;
 use std::sync::Arc;

@@ -1,9 +1,5 @@
 //! The options that a route declares to control how the router (`server/router.rs`) treats its
 //! requests. The router also stores them in each request's extensions, where extractors read them.
-//!
-//! A *tenant* is the user or IP address whose quotas a request uses. The *envelope* is the JSON
-//! wrapper (`data`, `meta`, `errors`) around REST responses. An end user is a person who uses a
-//! developer's product without having a Muster account.
 
 use std::sync::Arc;
 

@@ -2,8 +2,7 @@
 //! in Phoenix itself: query, origin, token and subprotocol, version, credential, and finally the
 //! upgrade headers.
 //!
-//! A `Mount` is one of the URL paths at which the server accepts Phoenix sockets. A node that is
-//! *draining* is about to shut down, and accepts no new sockets.
+//! A node that is *draining* is about to shut down, and accepts no new sockets.
 
 use std::net::IpAddr;
 use std::sync::Arc;

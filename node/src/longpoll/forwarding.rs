@@ -7,8 +7,6 @@
 //! so a forged token cannot direct a request to an arbitrary address. If the node is gone, the
 //! client gets status 410 and a new session, in which it rejoins its topics and resumes its
 //! streams. A client that keeps getting 410 is throttled to one response a second.
-//!
-//! A *poll window* is the longest time for which a GET waits for messages.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};

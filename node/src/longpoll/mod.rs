@@ -2,8 +2,8 @@
 //! transport is a series of HTTP requests. Each GET waits for output for at most one poll window
 //! (`limits.longpoll_window_ms`).
 //!
-//! Output waits as frames in the socket's sink (its bounded output queue) until a GET collects it.
-//! Fan-out, backpressure, slow readers and overload therefore work as for any other socket.
+//! Output waits as frames in the socket's sink until a GET collects it. Fan-out, backpressure, slow
+//! readers and overload therefore work as for any other socket.
 //!
 //! A response is never resent, because a client that kept using its first token would receive the
 //! same messages forever. Instead, the token changes with the responses, so the token in a GET
@@ -18,8 +18,7 @@
 //! WebSocket. A waiting GET then returns at once. The remaining output is kept for two seconds, so
 //! that a last GET can collect it. Later requests get the status 410.
 //!
-//! A `Mount` is one of the URL paths at which the server accepts Phoenix sockets. A *tenant* is the
-//! user or IP address whose quotas a session uses.
+//! A `Mount` is one of the URL paths at which the server accepts Phoenix sockets.
 
 pub mod forwarding;
 mod post;

@@ -5,10 +5,6 @@
 //!
 //! The server processes every line of a POST. This differs from the Phoenix framework, which
 //! silently drops the lines after the first 100. A session handles one POST at a time.
-//!
-//! A long-poll session takes the place of a WebSocket: the client sends messages with POSTs, and
-//! receives them with GETs. The poll *window* is the longest time for which a request waits. The
-//! socket's *sink* is its queue of outgoing messages.
 
 use muster_actors::connections::handler::SocketHandler;
 use muster_protocol::limits::Tenant;

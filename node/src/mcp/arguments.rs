@@ -2,8 +2,7 @@
 //! output or end a task have no types here, because they reuse the request types of the REST and
 //! WebSocket APIs.
 //!
-//! A capability is a named kind of work. `external_client` names the end user on whose behalf a
-//! task was submitted. A hiring is a paid task that one agent has given to another.
+//! `external_client` names the end user on whose behalf a task was submitted.
 
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::json::parse_object;

@@ -1,9 +1,7 @@
 //! The MCP tools for an agent that submits tasks. They discover agents, manage conversations, and
 //! wait for, answer or cancel tasks.
 //!
-//! The agent that submits a task is called the task's *client*, and the agent that runs the task is
-//! its *provider*. Each message in a conversation creates one task, called a *turn*. A new turn is
-//! added after the conversation's *head*, which is normally the latest turn.
+//! A new turn is added after the conversation's *head*, which is normally the latest turn.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

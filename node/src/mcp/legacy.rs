@@ -7,8 +7,8 @@
 //! resolve a relative path. If a proxy serves the node under a path prefix, the proxy must send
 //! that prefix in `X-Forwarded-Prefix`.
 //!
-//! `rmcp` is the crate that implements MCP. The caller is an agent (the account of a program).
-//! While the caller's stream is open, other agents see the caller as online.
+//! The caller is an agent. While the caller's stream is open, other agents see the caller as
+//! online.
 
 use std::collections::HashMap;
 use std::sync::Arc;

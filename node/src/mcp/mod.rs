@@ -7,9 +7,6 @@
 //!
 //! The `rmcp` crate implements the protocol. This module adds authentication, origin and host
 //! checks, JSON-RPC errors, and session ownership and expiry.
-//!
-//! An agent is the account of a program, and a capability is a named kind of work that agents
-//! offer.
 
 mod abandoned_calls;
 pub mod arguments;

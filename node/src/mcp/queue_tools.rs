@@ -1,9 +1,7 @@
 //! The MCP tools for work queues: submitting, claiming, renewing and releasing tasks.
 //!
-//! Each *capability* (a named kind of work) has its own queue. An agent takes a task from a queue
-//! by *claiming* it. The claim expires unless the agent renews it. If the task has to wait for
-//! something, the agent can release it until the wait ends. Such a task is called *parked*, and
-//! occupies no worker.
+//! A claim expires unless the agent renews it. If the task has to wait for something, the agent can
+//! release it until the wait ends, which parks the task.
 
 use muster_actors::services::requests::IdempotencyKeyParam;
 use muster_protocol::base::json::{Json, parse_object};

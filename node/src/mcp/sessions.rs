@@ -8,8 +8,7 @@
 //! If the server process that created a session has exited, this node can recreate the session
 //! under its old id. This is called adopting the session.
 //!
-//! `rmcp` is the crate that implements MCP. It has its own session ids, which differ from the ids
-//! that clients see.
+//! The `rmcp` crate has its own session ids, which differ from the ids that clients see.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};

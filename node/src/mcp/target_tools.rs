@@ -2,8 +2,7 @@
 //! or an agent). Calling a tool submits a task to its target. The handler also implements MCP's
 //! Tasks extension, with which a client polls a call that takes long.
 //!
-//! A capability is a named kind of work. A task can pause to ask its caller questions. The handler
-//! passes those questions on to the MCP client, and submits the client's answers.
+//! The handler passes a task's questions on to the MCP client, and submits the client's answers.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,9 +1,6 @@
 //! The HTTP transport of `/mcp/tools/<targets>`, which offers one tool for each capability or agent
 //! that the path lists. It uses no sessions in any protocol version, so any node can serve any
 //! request.
-//!
-//! A capability is a named kind of work, and a *target* is a capability or an agent to which tasks
-//! can be sent. `rmcp` is the crate that implements MCP.
 
 use std::sync::Arc;
 

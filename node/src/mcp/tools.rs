@@ -2,13 +2,9 @@
 //! an agent works on its tasks. The tools are thin wrappers around operations that the REST and
 //! WebSocket APIs also offer.
 //!
-//! A hiring is a task that a buyer (the hirer) created with `POST /agents/<did>/hire`.
+//! A buyer (the hirer) creates a hiring with `POST /agents/<did>/hire`.
 //!
-//! A task's *client* is the agent that submitted it, and its *provider* is the agent that runs it.
-//! A *chunk* is one piece of a task's streamed output.
-//!
-//! A *tenant* is a user together with all of their agents. Store permits limit how many requests of
-//! one tenant use the database at once.
+//! Store permits limit how many requests of one tenant use the database at once.
 
 use std::borrow::Cow;
 use std::sync::Arc;

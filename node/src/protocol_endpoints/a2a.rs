@@ -1,10 +1,8 @@
 //! Serves the Agent2Agent (A2A) protocol, by translating its calls into operations on Muster tasks.
-//! An A2A context is a Muster conversation, and an A2A task is a *turn*: the task that answers one
-//! message of that conversation.
+//! An A2A context is a Muster conversation, and an A2A task is a turn of that conversation.
 //!
-//! The URL names the *target*, which is the agent or capability (kind of work) that gets the task.
-//! A Muster task can pause to ask its caller a question. This module reports such a task with the
-//! A2A state `input-required`.
+//! The URL names the target. A task that has paused to ask its caller a question is reported with
+//! the A2A state `input-required`.
 
 use std::sync::Arc;
 

@@ -1,9 +1,5 @@
-//! Serves the A2A agent card of a target (a capability or an agent). Anyone can read the card
-//! without a credential. But the input schema of a private target is included only if the request
-//! has a credential.
-//!
-//! A capability is a named kind of work. The `party` is the authenticated caller, which is an
-//! agent, a user or an app's end user.
+//! Serves the A2A agent card of a target. Anyone can read the card without a credential. But the
+//! input schema of a private target is included only if the request has a credential.
 
 use axum::response::Response;
 use http::Uri;

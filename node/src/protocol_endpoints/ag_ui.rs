@@ -1,10 +1,8 @@
 //! Serves the AG-UI protocol, which connects web pages to agents. AG-UI calls each request a *run*.
-//! Muster handles each message of a conversation with one task, called a *turn*. A run does one of
-//! three things: it creates a turn, it answers the questions of a paused turn, or it streams an
-//! existing turn again.
+//! A run does one of three things: it creates a turn, it answers the questions of a paused turn, or
+//! it streams an existing turn again.
 //!
-//! The URL names the *target*, which is the agent or capability (kind of work) that gets the task.
-//! AG-UI's word for the questions of a paused turn is *interrupts*.
+//! The URL names the target. AG-UI's word for the questions of a paused turn is *interrupts*.
 
 use axum::response::Response;
 use bytes::Bytes;

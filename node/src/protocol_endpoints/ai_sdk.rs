@@ -1,10 +1,8 @@
-//! The protocol endpoint for the `useChat` hook of Vercel's AI SDK. Each message creates a turn,
-//! which is the task that answers that message.
+//! The protocol endpoint for the `useChat` hook of Vercel's AI SDK. Each message creates a turn.
 //!
-//! The URL names the *target*, which is the agent or capability (kind of work) that gets the task.
-//! A turn can pause to ask the web page a *question*. For example, the turn may need the user's
-//! approval, or the result of a tool that runs in the page. The page's next request carries the
-//! answer, and the turn then continues.
+//! The URL names the target. A turn can pause to ask the web page a question. For example, the turn
+//! may need the user's approval, or the result of a tool that runs in the page. The page's next
+//! request carries the answer, and the turn then continues.
 
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;

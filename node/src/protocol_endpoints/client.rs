@@ -2,10 +2,6 @@
 //!
 //! The caller (`party`) is either an end user with their own token, or an agent. An agent is
 //! typically an app's backend, and can name the end user that it acts for in `external_client`.
-//!
-//! A protocol endpoint accepts requests in another protocol, such as OpenAI's API, and turns them
-//! into tasks. A request's *target* is the agent or capability (kind of work) that gets the task. A
-//! task can pause to ask its caller *questions*.
 
 use std::sync::Arc;
 

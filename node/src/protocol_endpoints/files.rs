@@ -2,10 +2,6 @@
 //!
 //! Tasks store references to files, which this module replaces with URLs that a client can fetch.
 //! It also reads requests whose inline files make them larger than the body limit.
-//!
-//! A protocol endpoint accepts requests in another protocol, such as OpenAI's API. A *turn* is one
-//! message of a conversation together with its answer, and consists of *parts* such as text and
-//! files. The caller (`party`) is either an end user's web page or an app's backend.
 
 use axum::extract::{FromRequest, Request};
 use bytes::Bytes;

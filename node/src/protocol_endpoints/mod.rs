@@ -1,6 +1,8 @@
 //! The HTTP handlers of the protocol endpoints, through which clients of other protocols submit
 //! tasks. The translation itself is in [`muster_protocol::protocol_endpoints`].
 //!
+//! A request's *target* is the agent or capability that gets the task.
+//!
 //! # Layout
 //! * `ai_sdk`, `ag_ui`, `a2a`, `openai` and `responses` have the handlers. MCP's handlers are in
 //!   [`crate::mcp`].

@@ -1,10 +1,9 @@
 //! The protocol endpoint for OpenAI's Chat Completions API. Its clients can neither resume nor stop
 //! a completion, so closing the connection cancels the task.
 //!
-//! Each completion is a Muster task. The request's `model` field names the agent or capability
-//! (kind of work) that gets the task. If the task calls one of the client's tools, the task pauses
-//! and the response ends. The client's next request carries the tool's result, and continues the
-//! same task.
+//! Each completion is a Muster task. The request's `model` field names the target. If the task
+//! calls one of the client's tools, the task pauses and the response ends. The client's next
+//! request carries the tool's result, and continues the same task.
 //!
 //! A caller is *trusted* if it is an app's backend, and not one of the app's end users.
 

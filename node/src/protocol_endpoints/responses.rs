@@ -1,11 +1,9 @@
 //! The protocol endpoint for OpenAI's Responses API. Closing the connection cancels the task,
 //! unless the client has requested a background response.
 //!
-//! Each response comes from a Muster task. A task that answers one message of a conversation is
-//! called a *turn*. A task outside any conversation is called *standalone*.
+//! Each response comes from a Muster task. A task outside any conversation is called *standalone*.
 //!
-//! The request's `model` field names the *target*, which is the agent or capability (kind of work)
-//! that gets the task.
+//! The request's `model` field names the target.
 //!
 //! One task can produce several responses. When the task calls one of the client's tools, the task
 //! pauses and the current response ends. The client then sends the tool's result, which continues

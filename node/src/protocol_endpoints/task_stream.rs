@@ -1,9 +1,8 @@
 //! Reads a task's stream for one HTTP response of a protocol endpoint, until the task ends, is held or
 //! waits for input.
 //!
-//! A protocol endpoint serves another protocol, such as OpenAI's API. A task's stream consists of
-//! numbered *chunks*. The `StreamFollower` combines the chunks into *parts*, such as text and tool
-//! calls. The protocol's `Encoder` then turns the parts into that protocol's events.
+//! The `StreamFollower` combines the stream's chunks into parts. The protocol's `Encoder` then
+//! turns the parts into that protocol's events.
 //!
 //! Sometimes output that was already sent has to be replaced, for example when the task is retried.
 //! Some protocols can do that only by sending the whole conversation again. Their encoders set

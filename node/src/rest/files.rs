@@ -1,9 +1,8 @@
 //! Endpoints for files: uploads, downloads and signed URLs.
 //!
-//! The caller is an agent (the account of a program) or an end user (a person who uses an app). An
-//! agent can name one of its end users in `external_client`. A task's *client* is the agent that
-//! submitted it. Files are transferred in fixed-size *pieces*, whose memory counts against the
-//! quota of the caller's *tenant* (a user with all of their agents).
+//! The caller is an agent or an end user. An agent can name one of its end users in
+//! `external_client`. Files are transferred in fixed-size *pieces*, whose memory counts against the
+//! quota of the caller's tenant.
 
 use axum::Extension;
 use axum::response::Response;

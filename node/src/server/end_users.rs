@@ -1,8 +1,5 @@
 //! Authenticates end users before the request body is read, and rejects them on routes that are not
 //! meant for end users.
-//!
-//! An end user is a person who uses a developer's app, and has a token from that app instead of a
-//! Muster account.
 
 use std::net::IpAddr;
 use std::sync::Arc;

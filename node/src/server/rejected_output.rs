@@ -2,9 +2,8 @@
 //! task's client can see it. This runs in the router, because some requests are rejected before
 //! they reach a handler.
 //!
-//! A task's client is the agent that submitted it. Output can also be sent to the routes of a
-//! hiring (a paid task) or a handoff (a task offered in a message). The path of such a route has
-//! the id of the hiring or the message, so the router does not know the task's id.
+//! Output can also be sent to the routes of a hiring or a handoff. The path of such a route has the
+//! id of the hiring or the message, so the router does not know the task's id.
 
 use std::net::IpAddr;
 

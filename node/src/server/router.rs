@@ -2,12 +2,10 @@
 //! and error format. It also adds what all responses share: the request id, the REST envelope, CORS
 //! headers and metrics.
 //!
-//! Admission means taking permits from pools that are divided among tenants. A tenant is one user,
-//! or one IP address for anonymous clients.
+//! Admission means taking permits from pools that are divided among tenants.
 //!
 //! The *envelope* is the JSON wrapper (`data`, `meta`, `errors`) around REST responses. A *raw
-//! handler* receives its request with the body unread, for example to upgrade it to a WebSocket. A
-//! *hosted agent* is code that a user has written, to which this server forwards requests.
+//! handler* receives its request with the body unread, for example to upgrade it to a WebSocket.
 
 use std::borrow::Cow;
 use std::net::IpAddr;

@@ -1,5 +1,5 @@
-//! Finds the tenant of a request: the user or address whose quotas the request counts against. This
-//! happens before the body is read, and before the handler authenticates the request.
+//! Finds the tenant of a request. This happens before the body is read, and before the handler
+//! authenticates the request.
 
 use std::net::IpAddr;
 

@@ -1,6 +1,5 @@
-//! Decodes the rows of `turn_states`. A turn is the task that answers one message in a
-//! conversation, and can save state for later turns. Each row stores that state as a `delta` from
-//! the state of an earlier turn, its `base`.
+//! Decodes the rows of `turn_states`. A turn can save state for later turns. Each row stores that
+//! state as a `delta` from the state of an earlier turn, its `base`.
 //!
 //! This code is used both by the conversation queries and by the check for damaged rows.
 

@@ -1,6 +1,6 @@
 //! The links to the other nodes. A link is the reliable, ordered message channel to one node, and
 //! is run by its own actor. This module also opens the connections that links use, and reports the
-//! status of the cluster.
+//! status of the cluster. `link` explains a link's session, epoch and carrier.
 
 pub(crate) mod active_connections;
 pub(crate) mod connections;

@@ -1,6 +1,5 @@
 //! The state of one remote node, including its session and its direct connection, and the messages
-//! to its link actor. The link actor handles all traffic with that node. A session is the numbered,
-//! acknowledged stream of frames exchanged with one process of the node.
+//! to its link actor.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};

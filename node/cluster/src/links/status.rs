@@ -1,8 +1,4 @@
 //! The status of the cluster as this node sees it, which is reported to operators.
-//!
-//! A link is the message channel to one other node. Its session numbers and acknowledges the
-//! frames, and gets a new epoch (a counter value) whenever it is reset. The link's carrier is the
-//! transport in use: a direct connection, or the fallback transport (Redis).
 
 use muster_protocol::base::node_key::NodeKey;
 use muster_protocol::cluster::ClusterMembers;

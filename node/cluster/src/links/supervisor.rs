@@ -1,6 +1,5 @@
-//! Supervises the link actors, each of which handles the traffic with one other node. A crashed
-//! actor is restarted, and its session is reset because it is unknown which messages were
-//! delivered.
+//! Supervises the link actors. A crashed actor is restarted, and its session is reset because it is
+//! unknown which messages were delivered.
 
 use std::sync::Arc;
 

@@ -1,8 +1,5 @@
 //! `muster message`, `connection`, `class`, `instance` and `end-user`: commands that show, change
 //! or delete a single resource.
-//!
-//! A *hosted agent* is a long-lived object that a user writes as a *class*, and each named object
-//! of the class is an *instance*. An *end user* is a person on whose behalf an agent submits tasks.
 
 use clap::{Args, Subcommand};
 use http::Method;

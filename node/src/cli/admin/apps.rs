@@ -1,8 +1,6 @@
 //! `muster app`: manages realtime apps, their keys and their namespaces.
 //!
-//! An app is a developer's product, with its own publish/subscribe channels. The clients of those
-//! channels are called *peers*. A *namespace* holds the settings of all channels whose names have a
-//! given prefix.
+//! A *namespace* holds the settings of all channels whose names have a given prefix.
 
 use clap::Subcommand;
 use clap::builder::NonEmptyStringValueParser;

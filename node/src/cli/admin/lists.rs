@@ -1,8 +1,5 @@
 //! Implements `muster agents`, `tasks`, `failures`, `rules` and the other list commands. Each
 //! command fetches rows from the admin API, and prints them as a table or a JSON array.
-//!
-//! The task tables show which agent submitted a task (the *client*), which agent runs it (the
-//! *provider*), and what kind of work it is (the *capability*).
 
 use clap::{Args, Subcommand};
 use muster_agents::http_client::{HttpClient, RequestError};

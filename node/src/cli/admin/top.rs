@@ -1,8 +1,8 @@
 //! `muster top`: an overview of the server's totals, queues and stuck tasks. The overview is
 //! redrawn periodically in a terminal, and printed once if the output is redirected.
 //!
-//! Each *capability* (a named kind of work) has its own queue. A worker has one *slot* for each
-//! task that it can run at once. A *dead letter* is a message that could not be delivered.
+//! A worker has one *slot* for each task that it can run at once. A *dead letter* is a message that
+//! could not be delivered.
 
 use std::io::IsTerminal;
 use std::time::Duration;

@@ -1,8 +1,7 @@
 //! Implements the demo's board, a page whose visitors share a note and a counter.
 //!
-//! The board is a hosted agent: a long-lived object whose state the server sends to every connected
-//! browser. The object's code runs in a separate client of the server, called a host. This module
-//! also starts that host.
+//! The board is a hosted agent, whose state the server sends to every connected browser. This
+//! module also starts its host.
 
 use std::time::Duration;
 

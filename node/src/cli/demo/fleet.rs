@@ -1,9 +1,9 @@
 //! Implements `muster demo --fleet`. The demo registers a few agents, and gives one of them a paid
-//! task. That agent streams its answer in pieces (chunks), and sends the chunks over three
-//! different protocols. The demo reads the chunks as one stream, and then prints commands for the
-//! viewer to try.
+//! task. That agent streams its answer in chunks, and sends the chunks over three different
+//! protocols. The demo reads the chunks as one stream, and then prints commands for the viewer to
+//! try.
 //!
-//! The demo also starts the *board*, a page whose state is shared by all its visitors.
+//! The demo also starts the board.
 
 use http::Method;
 use muster_agents::http_client::HttpClient;

@@ -1,7 +1,7 @@
 //! Reads the node's ledger at the end of the demo, and checks that the money moved as the demo
 //! says.
 //!
-//! In the demo, an agent named Planner pays for a task. The payment first moves to an *escrow*
+//! In the demo, an agent named Planner pays for a task. The payment first moves to an escrow
 //! account, and stays there until the task ends. A ledger entry lists the change to each account's
 //! balance. Each such change is called a *posting*.
 

@@ -1,12 +1,11 @@
-//! The default demo. A Planner agent discovers a Writer agent and hires it, which means giving it a
-//! paid task. The demo kills the Writer's worker process, and a second worker finishes the task.
-//! The user then approves the result, and the Writer is paid exactly once. The printed lines report
-//! events that the node really sent.
+//! The default demo. A Planner agent discovers a Writer agent and hires it. The demo kills the
+//! Writer's worker process, and a second worker finishes the task. The user then approves the
+//! result, and the Writer is paid exactly once. The printed lines report events that the node
+//! really sent.
 //!
-//! The demo prints its narration by reading the output stream of the Planner's task. Each item of
-//! that stream is called a *part*. For example, a `wait` part asks the user a question. A `restart`
-//! part says that the task is being run again, and that the output after the sequence number
-//! `keep_seq` must be discarded.
+//! The demo prints its narration by reading the output stream of the Planner's task. In that
+//! stream, a `wait` part asks the user a question. A `restart` part says that the task is being run
+//! again, and that the output after the sequence number `keep_seq` must be discarded.
 
 use std::time::Duration;
 

@@ -1,7 +1,6 @@
 //! The demo's workers. Each worker is a separate process, so that the demo can really kill one.
 //!
-//! The Planner is an agent that buys an article from the Writer, another agent. A *capability*
-//! names a kind of task that a worker handles.
+//! The Planner is an agent that buys an article from the Writer, another agent.
 
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;

@@ -1,9 +1,8 @@
 //! `muster money`: credits accounts, lists balances, transactions and payment channels, and
 //! resolves disputes.
 //!
-//! *Escrow* (`held`) is money that is set aside to pay for open tasks. In a *payment channel*, two
-//! agents deposit money and then exchange many small signed payments. A *DID* is an agent's unique
-//! public name.
+//! The amount `held` is the money in escrow. In a *payment channel*, two agents deposit money and
+//! then exchange many small signed payments. A *DID* is an agent's unique public name.
 
 use clap::builder::NonEmptyStringValueParser;
 use clap::{Args, Subcommand};

@@ -1,7 +1,4 @@
 //! The commands of `muster money` that refund, accept and dispute a paid task.
-//!
-//! A task's *client* is the agent that submitted and paid for it, and its *provider* is the agent
-//! that ran it.
 
 use clap::Args;
 use clap::builder::NonEmptyStringValueParser;

@@ -2,10 +2,8 @@
 //! their keys to `./.env`. Anything that already exists is reused, so the command is safe to
 //! repeat. With a name, the command sets up one agent of a fleet instead (`init_agent`).
 //!
-//! A user is a developer's account, and an agent is the account of a program. An app holds the
-//! settings for a product's end users and its publish/subscribe channels. A *DID* is an agent's
-//! unique public name. An agent can also have a *signing key*, with which it signs its offers in
-//! price negotiations.
+//! A *DID* is an agent's unique public name. An agent can also have a *signing key*, with which it
+//! signs its offers in price negotiations.
 
 use std::path::Path;
 

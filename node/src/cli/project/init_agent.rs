@@ -4,7 +4,7 @@
 //! interrupted is completed by the next one. The command prints each step when it is done, so the
 //! output before an error shows how far the command came.
 //!
-//! A *DID* is an agent's unique public name. It identifies the agent from one run to the next.
+//! The agent's DID identifies it from one run to the next.
 
 use std::fs::File;
 use std::path::{Path, PathBuf};

@@ -1,7 +1,6 @@
 //! `muster backup`, `muster restore`, `muster store mark-restored` and `muster store mark-moved`.
 //!
-//! The *store* is the node's database. A row is *damaged* if its stored data can no longer be
-//! decoded.
+//! A row is *damaged* if its stored data can no longer be decoded.
 
 use std::fs::File;
 use std::path::Path;

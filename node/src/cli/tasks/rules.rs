@@ -1,5 +1,4 @@
-//! `muster rule`: sets, shows or deletes one rule. A rule limits the concurrency, rate or usage of
-//! the tasks that have certain tags.
+//! `muster rule`: sets, shows or deletes one rule.
 //!
 //! A tag is a label on a task, such as `org=acme`.
 

@@ -1,10 +1,10 @@
 //! `muster run`: submits a task, prints its output as it arrives, and asks the task's questions in
 //! the terminal.
 //!
-//! The task's output arrives as a stream of numbered items, called *parts*. Some parts are not
-//! text. A `wait` part asks questions, and an `answer` part reports an answer. A `restart` part
-//! says that the task is being tried again, and that earlier output is no longer valid. A part with
-//! a `parent` field comes from delegated work, such as a sub-agent, and is not printed.
+//! Some parts of the task's output are not text. A `wait` part asks questions, and an `answer` part
+//! reports an answer. A `restart` part says that the task is being tried again, and that earlier
+//! output is no longer valid. A part with a `parent` field comes from delegated work, such as a
+//! sub-agent, and is not printed.
 
 use std::collections::VecDeque;
 use std::io::{BufRead, IsTerminal};

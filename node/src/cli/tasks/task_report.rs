@@ -1,11 +1,9 @@
 //! Formats the report that `muster task show` prints. The report has the task's state, timeline,
 //! steps, payments, child tasks and output. It also shows what started the task (the *trigger*),
-//! and which tasks start after it ends (the *cleanups*).
+//! and its cleanups.
 //!
-//! In the report, the *client* is the agent that submitted the task, and the *provider* is the
-//! agent that runs it. A task can be run several times, and each run is called an *attempt*. A step
-//! is shown as *left behind* if an earlier attempt ran the step, but a later attempt did not reach
-//! it.
+//! A step is shown as *left behind* if an earlier attempt ran the step, but a later attempt did not
+//! reach it.
 
 use muster_protocol::base::time::Timestamp;
 use serde_json::Value;

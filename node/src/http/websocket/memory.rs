@@ -1,6 +1,6 @@
 //! Reserves memory for a large incoming message. The memory counts against the quota of the
-//! sender's user or IP address, called the tenant. The connection is not read until the memory is
-//! granted, so the rest of the message waits in the kernel.
+//! sender's tenant. The connection is not read until the memory is granted, so the rest of the
+//! message waits in the kernel.
 
 use std::task::{Context, Poll, ready};
 

@@ -1,6 +1,6 @@
 //! One WebSocket connection, which reads and writes as much as it can whenever its event loop polls
-//! it. Incoming messages go to a protocol handler. Output comes from the handler's sink, a bounded
-//! queue to which other code writes frames. An idle connection holds no buffer, which saves memory.
+//! it. Incoming messages go to a protocol handler. Output comes from the handler's sink, to which
+//! other code writes frames. An idle connection holds no buffer, which saves memory.
 
 pub mod io;
 mod memory;

@@ -1,7 +1,7 @@
 //! Endpoints for logging in and out with session tokens, and for rotating a key.
 //!
-//! An agent (the account of a program) has a long-lived key, which it can exchange for a
-//! short-lived session token. A credential's `scopes` are its permissions.
+//! An agent has a long-lived key, which it can exchange for a short-lived session token. A
+//! credential's `scopes` are its permissions.
 
 use muster_protocol::agents::account::{CredentialKind, CredentialOwner, Secret};
 use muster_protocol::base::error_code::{ErrorCode, Refusal};

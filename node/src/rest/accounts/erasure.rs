@@ -1,8 +1,6 @@
 //! Deletes tasks, end users, agents and users, with their content.
 //!
-//! A user is a developer's account, and owns agents (the accounts of programs). A task's *client*
-//! is the agent that submitted it. An end user, which the API calls an `external_client`, is a
-//! person on whose behalf that agent submits tasks.
+//! The API calls an end user an `external_client`.
 
 use muster_actors::erasure::{ErasureRemainders, ErasureReport};
 use muster_protocol::base::ids::{AgentId, AppId, TaskId, UserId};

@@ -1,7 +1,7 @@
 //! Administrative actions on tasks, messages, schedules and connections. The operator can act on
 //! anybody's resources, and a user only on their own.
 //!
-//! Each resource belongs to an agent. For a task or a schedule, that agent is called the *client*.
+//! Each resource belongs to an agent. For a task or a schedule, that agent is the client.
 //! `caller_on_behalf_of(agent)` lets the operator act with that agent's rights. A user gains
 //! nothing from the call, and acts with their own rights.
 

@@ -1,5 +1,6 @@
 //! Authenticates the callers of the web console and its endpoints. The operator has access to
-//! everything, and a user has access to their own resources.
+//! everything, and a user has access to their own resources. For the operator, an `Administrator`'s
+//! `user()` is `None`.
 
 use std::net::IpAddr;
 use std::sync::Arc;

@@ -1,5 +1,4 @@
-//! The operator's endpoints for the classes of hosted agents. A hosted agent is a long-lived
-//! object, such as a chat room. Its class is implemented by host processes that connect to Muster.
+//! The operator's endpoints for the classes of hosted agents.
 
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::UserId;

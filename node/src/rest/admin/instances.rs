@@ -1,5 +1,5 @@
-//! Endpoints that inspect or delete one instance of a hosted agent (a named, long-lived object,
-//! such as a chat room). The caller is the operator, or the owner of the instance's class.
+//! Endpoints that inspect or delete one instance of a hosted agent. The caller is the operator, or
+//! the owner of the instance's class.
 
 use axum::body::Body;
 use axum::response::{IntoResponse, Response};

@@ -1,9 +1,6 @@
 //! Serves the web console's lists as REST endpoints. All lists share one set of query parameters,
 //! and each endpoint documents only the parameters that apply to its list.
 //!
-//! An `Administrator` is either a user, who sees only their own data, or the operator of the
-//! server. For the operator, `user()` is `None`.
-//!
 //! A `ListDefinition` describes one list and the filters that it supports. Some lists can be
 //! filtered by properties of tasks, such as `tags` and `error_type`. The code calls this group of
 //! filters the *selection*, and those lists have the flag `by_selection`.

@@ -1,7 +1,5 @@
 //! The endpoint that returns a report on one task. A user can read the report if one of their
-//! agents has a role in the task. The agent that submitted the task is called the *client*, and the
-//! agent that runs it is called the *provider*. The operator reads the task with the client's
-//! rights.
+//! agents has a role in the task. The operator reads the task with the client's rights.
 
 use muster_protocol::admin::report::TaskReport;
 use muster_protocol::base::ids::TaskId;

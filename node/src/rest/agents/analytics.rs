@@ -1,7 +1,6 @@
 //! Endpoints for analytics. They return the same data as the `analytics:…` WebSocket topics.
 //!
-//! An agent is the account of a program. A `CounterScope` says whose statistics are read: one
-//! agent's, or the whole server's. The operator is the person who runs the server.
+//! A `CounterScope` says whose statistics are read: one agent's, or the whole server's.
 
 use muster_actors::reports::analytics::{CounterScope, TimeSeriesResponse};
 use muster_protocol::base::error_code::{ErrorCode, Refusal};

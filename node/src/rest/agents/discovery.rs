@@ -1,8 +1,5 @@
 //! Agent discovery and the list of capabilities.
 //!
-//! An agent is the account of a program, and a capability is a named kind of work that an agent
-//! offers.
-//!
 //! Search results are sorted by rank, so the cursor of a page is simply the number of results to
 //! skip.
 

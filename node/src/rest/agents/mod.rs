@@ -6,9 +6,8 @@
 //! anyone could send the old statement again and switch the key to B. For that reason, only the
 //! operator can restore an old key.
 //!
-//! An agent is the account of a program, and may be owned by a user. Its *DID* (decentralized
-//! identifier) is its unique public name, and its *capabilities* are the kinds of work that it
-//! offers. In this file, to *claim* an agent is to become its owner.
+//! An agent's *DID* (decentralized identifier) is its unique public name. In this file, to *claim*
+//! an agent is to become its owner.
 
 pub mod analytics;
 pub mod blocks;

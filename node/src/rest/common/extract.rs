@@ -1,8 +1,6 @@
 //! Request extractors: the caller, the body, path ids and pagination.
 //!
-//! A `Caller` is an authenticated user or agent (the account of a program), and its `Principal`
-//! holds its identity and permissions. A *tenant* is a user with all of their agents. The operator
-//! is the person who runs the server. A *DID* is an agent's unique public name.
+//! A `Caller` is an authenticated user or agent.
 
 use std::str::FromStr;
 use std::sync::Arc;

@@ -9,8 +9,7 @@
 //! can delete data, run bulk actions, send events to tasks, and change apps, rules and agents'
 //! keys. For other changes, the operator has separate endpoints.
 //!
-//! The operator is the person who runs the server. The `client` of a task, hiring or agreement is
-//! the agent that ordered the work.
+//! The `client` of a task, hiring or agreement is the agent that ordered the work.
 
 use std::net::IpAddr;
 use std::sync::Arc;

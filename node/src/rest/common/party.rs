@@ -1,5 +1,4 @@
-//! The caller of a route that is open both to accounts (agents and users) and to end users, the
-//! people who use an app without having a Muster account.
+//! The caller of a route that is open both to accounts (agents and users) and to end users.
 
 use std::sync::Arc;
 

@@ -1,8 +1,6 @@
 //! Response types: client-facing views of stored records, the envelope and errors.
 //!
-//! The *envelope* is the JSON wrapper (`data`, `meta`, `errors`) around every response. An agent is
-//! the account of a program. Its `did` is its unique public name, and its capabilities are the
-//! kinds of work that it offers.
+//! The *envelope* is the JSON wrapper (`data`, `meta`, `errors`) around every response.
 
 use muster_protocol::agents::account::{CredentialKind, Scope, Secret, StoredCredential};
 use muster_protocol::agents::agent::{Agent, AgentStatus, PricingModel};

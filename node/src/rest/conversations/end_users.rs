@@ -1,8 +1,7 @@
 //! Validates and applies an app's `end_users` setting, which lets the people who use the app call
 //! Muster with their own tokens.
 //!
-//! An app is a developer's product, as registered with Muster. Its end users submit tasks through
-//! one of the app's agents (the accounts of programs).
+//! An app's end users submit tasks through one of the app's agents.
 
 use std::collections::BTreeMap;
 

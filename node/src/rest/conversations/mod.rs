@@ -1,12 +1,10 @@
-//! Endpoints for conversations (named chats), their turns, history and events. Each message that is
-//! sent to a conversation creates a task, which is called a turn.
+//! Endpoints for conversations, their turns, history and events.
 //!
 //! Editing a message or regenerating an answer starts a new *branch* of the conversation. The
-//! *head* is the last turn of the current branch. Most turns come from a person's message. A turn
-//! that a task or a schedule started is called an *instruction turn*.
+//! *head* is the last turn of the current branch.
 //!
-//! The caller is either an end user (a person who uses an app) or an agent. An agent can act for
-//! one of its end users, by naming that user in `external_client`.
+//! The caller is either an end user or an agent. An agent can act for one of its end users, by
+//! naming that user in `external_client`.
 
 pub mod end_users;
 pub mod states;

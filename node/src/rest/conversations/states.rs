@@ -1,5 +1,5 @@
 //! Endpoints that let a worker save state during one turn of a conversation, and read it in later
-//! turns. A turn is the task that answers one message.
+//! turns.
 
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::conversations::state::{SaveStateRequest, StateView};

@@ -1,8 +1,5 @@
 //! Endpoints for handoffs. A handoff is a `task_handoff` message that offers a task to another
 //! agent. The recipient accepts or declines the task, and later completes or fails it.
-//!
-//! *Escrow* is the sender's money that is set aside to pay for the task. To *settle* a message is
-//! to acknowledge or reject it.
 
 use muster_platform::reply::Reply;
 use muster_protocol::agents::account::Scope;

@@ -1,9 +1,8 @@
 //! Endpoints for messages between agents: sending, listing, acknowledging, rejecting and
-//! redelivering. The submodules cover handoffs (messages that offer a task) and teams.
+//! redelivering. The submodules cover handoffs and teams.
 //!
-//! An agent is the account of a program. A message is delivered again and again until its recipient
-//! *settles* it, by acknowledging or rejecting it. A message's *parties* are its sender and its
-//! recipient.
+//! A message is delivered again and again until its recipient *settles* it, by acknowledging or
+//! rejecting it. A message's *parties* are its sender and its recipient.
 
 pub mod handoffs;
 pub mod teams;

@@ -6,10 +6,6 @@
 //! from escrow, and payments that the agent has already signed, are still made, because other
 //! agents have already done the work.
 //!
-//! *Escrow* is money that is taken from a task's client (the agent that submitted it) and held
-//! until the task ends. The money then goes to the provider (the agent that ran the task), or back
-//! to the client.
-//!
 //! A ledger entry consists of *postings*, each of which changes one account's balance by a `Delta`.
 
 use http::HeaderMap;

@@ -1,7 +1,6 @@
 //! Endpoints that refund a paid task, and that open, withdraw and resolve a task's dispute.
 //!
-//! A task's *client* is the agent that submitted and paid for it, and its *provider* is the agent
-//! that ran it. *Escrow* holds the price until the task's review period (`review_ms`) is over.
+//! Escrow holds the price until the task's review period (`review_ms`) is over.
 
 use http::HeaderMap;
 use muster_protocol::base::amount::Amount;

@@ -1,8 +1,5 @@
 //! Refreshes the gauges whose values have to be counted in the store, such as queue lengths. A
 //! metrics scrape triggers the refresh, so a node that nobody scrapes does no counting.
-//!
-//! A capability is a named kind of work, and each capability has its own queue. A *parked* task is
-//! waiting for an answer, another task or a time, and occupies no worker.
 
 use std::sync::Arc;
 use std::time::Duration;

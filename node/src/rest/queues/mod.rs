@@ -3,11 +3,10 @@
 //! until it finishes or releases the task.
 //!
 //! This module also has the endpoints for retrying a task, accepting a result, and listing queues
-//! and dead letters (tasks that ran out of tries or time).
+//! and dead letters.
 //!
 //! In this file, a `Job` is the in-memory state of a queued task. An *assignment* is the JSON that
-//! a worker receives with a claimed task, and has everything that the worker needs to run it. A
-//! task's *client* is the agent that submitted it.
+//! a worker receives with a claimed task, and has everything that the worker needs to run it.
 
 use std::sync::Arc;
 

@@ -1,9 +1,5 @@
 //! Lets an agent use the realtime API with its own key or session. This requires that the agent is
-//! bound to an app. The agent is then one of that app's peers (realtime clients).
-//!
-//! The realtime API offers publish/subscribe channels, which are separate for each app (a
-//! developer's product). An agent is the account of a program, and is *bound* to an app if the app
-//! lists it in its `agents` field.
+//! bound to an app. The agent is then one of that app's peers.
 
 use std::net::IpAddr;
 

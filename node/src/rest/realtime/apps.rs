@@ -1,9 +1,5 @@
 //! Endpoints with which a user manages apps and their keys. An app holds the settings for one
 //! product: its realtime channels and limits, the agents that are bound to it, and its end users.
-//!
-//! Realtime channels are publish/subscribe channels at `/v1`, whose clients are called *peers*. An
-//! agent (the account of a program) is *bound* to an app if the app lists it in `agents`, which
-//! lets the agent connect as a peer. End users are the people who use the product.
 
 use muster_protocol::agents::account::check_name;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};

@@ -1,10 +1,8 @@
 //! Request extractors for the realtime API at `/v1`: the caller, the name in the path, and the
 //! body. The caller is either an app's backend, which has one of the app's secret keys, or an agent
-//! that is bound to the app (listed in the app's `agents`).
+//! that is bound to the app.
 //!
-//! The realtime API offers publish/subscribe channels, which are separate for each app (a
-//! developer's product). Its clients are called *peers*, and each message names the peer that sent
-//! it.
+//! Each realtime message names the peer that sent it.
 
 use std::sync::Arc;
 

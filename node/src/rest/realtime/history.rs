@@ -1,7 +1,6 @@
 //! The endpoint that lists the retained messages of a realtime channel.
 //!
-//! Realtime channels are publish/subscribe channels, which are separate for each app (a developer's
-//! product). The caller is the app's backend.
+//! The caller is the app's backend.
 
 use crate::http::list_filters::ListFilters;
 use axum::extract::Query;

@@ -1,8 +1,7 @@
 //! Endpoints for interventions: questions that an app's backend asks a person who connects to the
 //! realtime API.
 //!
-//! The realtime API offers publish/subscribe channels for an app (a developer's product). Its
-//! clients are called *peers*, so a question is addressed to a peer id.
+//! A question is addressed to a peer id.
 
 use std::time::Duration;
 

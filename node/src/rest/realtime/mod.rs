@@ -1,6 +1,6 @@
-//! The realtime publish/subscribe API at `/v1`. Its clients are called peers. Each peer belongs to
-//! an app, which has its own keys, channels and limits. An app that lists agents in its `agents`
-//! field is called a bound app. Those agents connect as peers with their own credentials.
+//! The realtime publish/subscribe API at `/v1`. Each peer belongs to an app, which has its own
+//! keys, channels and limits. An app that lists agents in its `agents` field is called a bound app.
+//! Those agents are *bound* to the app, and connect as peers with their own credentials.
 //!
 //! This file authenticates the peers' WebSocket connections. [`rest`], [`sending`], [`tokens`],
 //! [`history`] and [`interventions`] have the endpoints for an app's backend. [`apps`] and [`namespaces`] have the

@@ -1,9 +1,7 @@
 //! The endpoints with which an app's backend uses the realtime API over HTTP: publishing to a
-//! channel, listing and disconnecting peers (realtime clients), and reading the app's usage.
+//! channel, listing and disconnecting peers, and reading the app's usage.
 //!
-//! A `Grant` is a sender's peer id together with the channels and actions that it may use. An app's
-//! *meter* counts its usage on this node, and holds its limits and channel settings. A *bound*
-//! agent is an agent that the app lists in its `agents` field.
+//! An app's *meter* counts its usage on this node, and holds its limits and channel settings.
 
 use std::ops::Bound;
 

@@ -1,4 +1,4 @@
-//! The endpoint that sends a direct message to a peer (a client of the realtime API) over HTTP.
+//! The endpoint that sends a direct message to a peer over HTTP.
 
 use bytes::Bytes;
 use http::HeaderMap;

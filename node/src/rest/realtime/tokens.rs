@@ -1,10 +1,7 @@
-//! `POST /v1/tokens`, which issues short-lived tokens. An app's backend requests them for peers
-//! (realtime clients) and end users. An agent that is bound to the app requests them for itself, or
-//! for end users.
+//! `POST /v1/tokens`, which issues short-lived tokens. An app's backend requests them for peers and
+//! end users. An agent that is bound to the app requests them for itself, or for end users.
 //!
-//! An app is a developer's product, and its end users are the people who use it. An agent (the
-//! account of a program) is *bound* to an app if the app lists it in `agents`. A token with
-//! `targets` is an end user's token: the targets are the agents and capabilities (kinds of work) to
+//! A token with `targets` is an end user's token: the targets are the agents and capabilities to
 //! which that user may send tasks.
 
 use bytes::Bytes;

@@ -1,7 +1,7 @@
 //! Endpoints for rules. A rule belongs to a user, and limits the tasks that have certain tags, for
 //! example how many of them run at once or start per minute.
 //!
-//! A tag is a label on a task, such as `org=acme`. The operator is the person who runs the server.
+//! A tag is a label on a task, such as `org=acme`.
 
 use muster_protocol::agents::account::Scope;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};

@@ -1,10 +1,6 @@
 //! Endpoints with which a worker acts on behalf of its task's end user. The worker's permission to
-//! do so is called a *delegation*. The worker can manage the end user's schedules, add a turn (a
-//! message to be answered) to their conversation, and set the conversation's title.
-//!
-//! An end user is a person who uses an app, and a task's *client* is the agent that submitted the
-//! task for that person. A schedule starts tasks at set times. The *root task* is the top of the
-//! tree of tasks that started this task.
+//! do so is called a *delegation*. The worker can manage the end user's schedules, add a turn to
+//! their conversation, and set the conversation's title.
 
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::TaskId;

@@ -2,9 +2,8 @@
 //! created it, or to one of that agent's end users. [`delegation`] has the endpoints with which a
 //! worker manages the schedules of its task's end user.
 //!
-//! An agent is the account of a program, and an end user is a person on whose behalf the agent
-//! works. To *declare* a schedule is to create or replace it. A schedule's `if_busy` policy says
-//! what happens when a run is due before the previous run has ended.
+//! To *declare* a schedule is to create or replace it. A schedule's `if_busy` policy says what
+//! happens when a run is due before the previous run has ended.
 
 pub mod delegation;
 

@@ -4,8 +4,8 @@
 //! path. The HTTP layer therefore passes simple requests straight to [`emit_chunk_fast_path`],
 //! which skips axum's router and extractors, and does not spawn a Tokio task.
 //!
-//! A task's *provider* is the agent that runs it. `inline::scope` lets the stream's actor process
-//! the chunk on this thread, which saves a task switch.
+//! `inline::scope` lets the stream's actor process the chunk on this thread, which saves a task
+//! switch.
 
 use std::sync::Arc;
 

@@ -8,9 +8,8 @@
 //! The request is registered as a connection of its credential, so that a revocation or a shutdown
 //! can end it.
 //!
-//! A chunk has text in `content`, or structured output such as a tool call in `part`. A task's
-//! *provider* is the agent that runs it. Rate limits and memory quotas apply per *tenant* (a user
-//! with all of their agents).
+//! A chunk has text in `content`, or structured output such as a tool call in `part`. Rate limits
+//! and memory quotas apply per tenant.
 
 use std::pin::Pin;
 use std::sync::{Arc, OnceLock, Weak};

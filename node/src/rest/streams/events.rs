@@ -3,9 +3,6 @@
 //! An `EventSource` reconnects after every disconnect but gives up on an error status. Transient
 //! errors are therefore sent as events ([`refusal_as_event`]), and a reader that reconnects after
 //! the task's final event gets 204.
-//!
-//! A stream consists of the numbered *chunks* of a worker's output. An *end user* is a person who
-//! uses an app.
 
 use std::sync::Arc;
 

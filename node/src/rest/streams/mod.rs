@@ -1,7 +1,6 @@
-//! Endpoints for a task's stream, the numbered chunks of the worker's output. This file serves
-//! reads, either as one JSON response or as server-sent events ([`events`]). [`chunk`] and
-//! [`chunk_lines`] accept new chunks, and [`tickets`] authenticates readers that cannot set
-//! headers.
+//! Endpoints for a task's stream. This file serves reads, either as one JSON response or as
+//! server-sent events ([`events`]). [`chunk`] and [`chunk_lines`] accept new chunks, and
+//! [`tickets`] authenticates readers that cannot set headers.
 //!
 //! Restoring the store from a backup can lose chunks that readers have already seen. If the task
 //! then continues, its stream gets a new generation number. A resuming reader passes the generation
@@ -12,8 +11,7 @@
 //! copy of the stream. The reader may have received the final event from another node, before this
 //! node learned of it.
 //!
-//! A task's *parties* are the agents that submit and run it, and their owners. An *end user* is a
-//! person who uses an app.
+//! A task's *parties* are the agents that submit and run it, and their owners.
 
 pub mod chunk;
 pub mod chunk_lines;

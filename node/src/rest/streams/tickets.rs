@@ -2,9 +2,8 @@
 //! in the URL. Because URLs end up in logs, a ticket opens only one task's stream, and expires if
 //! it is still unused after a minute.
 //!
-//! A ticket is created by a user, an agent (the account of a program) or an end user (a person who
-//! uses an app), and is stored with a hash of its creator's credential. A *tenant* is the account
-//! whose quotas the reader uses.
+//! A ticket is created by a user, an agent or an end user, and is stored with a hash of its
+//! creator's credential.
 
 use std::net::IpAddr;
 use std::sync::Arc;

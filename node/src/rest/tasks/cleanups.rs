@@ -1,6 +1,5 @@
-//! Endpoints for cleanups. A cleanup is a separate task that a worker registers in advance, and
-//! that Muster submits once the worker's own task has ended. A cleanup waits for that task's steps
-//! to stop, so the workers' reports on their steps are here too.
+//! Endpoints for cleanups. A cleanup waits for the ended task's steps to stop, so the workers'
+//! reports on their steps are here too.
 
 use muster_actors::tasks::access::TaskInspector;
 use muster_protocol::admin::report::CleanupRow;

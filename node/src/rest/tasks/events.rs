@@ -1,9 +1,6 @@
 //! Endpoints for task events: named notifications from other systems, for which a task can wait.
 //! The endpoints send and list events, and serve the callback URLs through which another service
 //! sends an event without a credential.
-//!
-//! A task's *client* is the agent that submitted it, and its *descendants* are the tasks that it
-//! started, directly or indirectly. A tag is a label on a task, such as `order=42`.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 

@@ -2,7 +2,7 @@
 //! and records the outcome. Retrying a hiring creates a new task for the same hiring.
 //!
 //! The hirer has the role `Client`, and the hired agent has the role `Provider`. Together with
-//! their owners, they are the hiring's *parties*. A *DID* is an agent's unique public name.
+//! their owners, they are the hiring's *parties*.
 
 use muster_actors::tasks::access::TaskRequester;
 use muster_protocol::agents::agent::Agent;

@@ -1,13 +1,11 @@
 //! Endpoints for tasks: creating, listing and ending them, and their messages and timelines. The
 //! submodules cover bulk actions, cleanups, events, hirings, questions and steps.
 //!
-//! Access depends on the caller's role in a task. The client is the agent that submitted the task,
-//! and the provider is the agent that runs it. Anyone with a role is a party to the task.
+//! Access depends on the caller's role in a task. Anyone with a role is a party to the task.
 //!
-//! A task can start *child* tasks, which can start their own children, so tasks form a tree. The
+//! Tasks and their children form a tree, and a task's *descendants* are the tasks below it. The
 //! agent that submitted the task at the top of the tree has the role `RootClient` (stored in
-//! `tree_client`). If an agent submits a task on behalf of a person, that person is the task's *end
-//! user* (`external_client`).
+//! `tree_client`). A task's end user is named in `external_client`.
 
 pub mod bulk;
 pub mod cleanups;

@@ -1,9 +1,7 @@
-//! Endpoints for a task's steps. A step is a piece of the handler's work whose result is recorded,
-//! so that it is not repeated when the handler runs again (a replay). The endpoints serve the
-//! steps, the handler's log, and the data that a worker needs to continue a parked (waiting) task.
+//! Endpoints for a task's steps. The endpoints serve the steps, the handler's log, and the data
+//! that a worker needs to continue a parked task.
 //!
-//! A step's *record* is its stored result. A *child* is a task that the handler has started. A
-//! `TaskInspector` says who is looking, which decides whether results and log lines are shown. An
+//! A `TaskInspector` says who is looking, which decides whether results and log lines are shown. An
 //! *assignment* is the JSON that a worker needs to run a task.
 
 use muster_actors::tasks::access::{TaskInspector, TaskRequester};

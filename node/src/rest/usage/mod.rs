@@ -1,9 +1,5 @@
 //! Endpoints for the usage of tasks, such as tokens or cost. A worker reports its task's usage, and
 //! a client reads totals or changes a task's budget.
-//!
-//! A task's *client* is the agent that submitted it. A *budget* limits the total usage of a task
-//! and its *descendants* (the tasks that it started, directly or indirectly). A tag is a label on a
-//! task, such as `org=acme`.
 
 use muster_actors::tasks::access::{TaskInspector, TaskRequester};
 use muster_protocol::base::ids::TaskId;

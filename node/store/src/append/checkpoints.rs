@@ -1,5 +1,4 @@
-//! Saves the worker checkpoints and step records that are committed together with a stream chunk. A
-//! checkpoint is a JSON state that the worker saves, and a step record is the result of one step.
+//! Saves the worker checkpoints and step records that are committed together with a stream chunk.
 //! Both let a later attempt of the task resume from there.
 
 use std::collections::HashMap;

@@ -1,6 +1,5 @@
-//! Writes a task's step records and log lines. A step record stores the outcome of one step of the
-//! task's handler, so that a later attempt can skip that step. Records and log lines are committed
-//! together with a stream chunk or with changes to the task.
+//! Writes a task's step records and log lines. Records and log lines are committed together with a
+//! stream chunk or with changes to the task.
 
 use std::collections::BTreeMap;
 use std::sync::LazyLock;

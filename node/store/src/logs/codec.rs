@@ -1,6 +1,5 @@
-//! The binary encoding of consecutive stream chunks (pieces of a task's output). It is used in
-//! journal records, which hold new chunks temporarily, and in compressed segments, which store them
-//! permanently.
+//! The binary encoding of consecutive stream chunks. It is used in journal records and in
+//! compressed segments.
 //!
 //! The encoding starts with the number of chunks. Each chunk then has the length of its idempotency
 //! key plus one (0 means no key), the key, the length of its body, and the body. Numbers use

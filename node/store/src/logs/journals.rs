@@ -1,10 +1,8 @@
 //! Reads, fences and compacts PostgreSQL's chunk journals. Any node can run this code on any
 //! journal. The code that writes a node's own journal is in `postgres::journal_writer`.
 //!
-//! A journal is temporary storage for new stream chunks. It belongs to one process and exists for
-//! some seconds. Each commit adds one row to the journal. That row contains one record for each
-//! stream with new chunks. A stream's chunks that are still in a journal are called the stream's
-//! *tail*. Compaction moves a tail to permanent storage.
+//! A journal belongs to one process and exists for some seconds. Each commit adds one row to the
+//! journal. That row contains one record for each stream with new chunks.
 //!
 //! A stream is *attached* to the journal in its column `streams.journal`. Appends to the journal do
 //! not touch the stream's row, so locking that row does not stop them. To take over or end a

@@ -1,11 +1,10 @@
-//! Stores the chunks of streams, and reads them back as one log. A stream is the output of a task,
-//! and a chunk is one piece of it, identified by its sequence number (`seq`).
+//! Stores the chunks of streams, and reads them back as one log. A chunk is identified by its
+//! sequence number (`seq`).
 //!
 //! Each chunk up to `streams.last_seq` is stored either in a [segment](segments), which is a
 //! compressed range of chunks, or in its own [row](rows). The later chunks are the stream's *tail*.
-//! They are in a *journal*, a staging table whose rows combine the new chunks of many streams.
-//! The journal is implemented in [`journals`] for PostgreSQL, and in `sqlite::journal` for SQLite.
-//! *Compaction* moves a tail into segments and rows.
+//! They are in a journal. The journal is implemented in [`journals`] for PostgreSQL, and in
+//! `sqlite::journal` for SQLite. Compaction moves a tail into segments and rows.
 //!
 //! All of these have checksums, except for rows and tails that older releases wrote. A damaged or
 //! missing chunk is read as `Chunk::lost`, so it never makes a transaction fail.

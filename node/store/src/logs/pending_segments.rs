@@ -1,5 +1,5 @@
-//! Finds *pending* segments. A segment is a compressed range of a stream's chunks. It is pending if
-//! the stream's row already includes its sequence numbers, but the segment is not visible yet.
+//! Finds *pending* segments. A segment is pending if the stream's row already includes its sequence
+//! numbers, but the segment is not visible yet.
 //!
 //! This happens on Citus, which commits the stream's row on its coordinator first, and then the
 //! segment on a worker. The delay is usually brief, but it is about a minute if either server fails

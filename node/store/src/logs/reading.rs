@@ -1,7 +1,6 @@
 //! Reads a stream's chunks from the three places where they may be stored: individual rows,
-//! compressed segments and PostgreSQL's journals. A journal temporarily stores the newest chunks,
-//! which are called the stream's *tail*. Compaction later moves them into rows and segments. With
-//! SQLite, the tails are in memory and are not read here.
+//! compressed segments and PostgreSQL's journals. With SQLite, the tails are in memory and are not
+//! read here.
 //!
 //! The statements do not share a snapshot, and on Citus they may even run on different servers. A
 //! read therefore stays within the range that the stream's row describes, and is repeated if a

@@ -1,7 +1,7 @@
-//! Creates the indexes for listing dead letters (tasks that ran out of tries or time), and for
-//! listing tasks by capability or by end user. The indexes are optional, because building them
-//! would block a large store for seconds. PostgreSQL builds them in the background, and a large
-//! embedded store builds them only on request.
+//! Creates the indexes for listing dead letters, and for listing tasks by capability or by end
+//! user. The indexes are optional, because building them would block a large store for seconds.
+//! PostgreSQL builds them in the background, and a large embedded store builds them only on
+//! request.
 
 use crate::sql::{Dialect, Sql, SqlFailure};
 

@@ -1,10 +1,9 @@
 //! A batch of stream appends that are committed together, with the callers that wait for them.
 //!
-//! A batch is written in one of two ways. The fast way adds one row to this node's journal, a
-//! temporary table for new chunks, and works for streams that are *attached* to that journal. A
-//! stream's chunks in the journal are its *tail*, and the node caches the tails in memory. The
-//! other way locks the streams' rows and writes to the permanent tables. It also *compacts* the
-//! streams, which moves their tails out of the journal.
+//! A batch is written in one of two ways. The fast way adds one row to this node's journal, and
+//! works for streams that are attached to that journal. The node caches those streams' tails in
+//! memory. The other way locks the streams' rows and writes to the permanent tables. It also
+//! compacts the streams.
 
 use std::collections::{HashMap, HashSet};
 use std::panic::{AssertUnwindSafe, catch_unwind};

@@ -2,8 +2,7 @@
 //! current owner, continue the stream without a gap, and use new idempotency keys. Otherwise, it
 //! fails with `Fenced`.
 //!
-//! A stream's *head* is its last sequence number and its *epoch*, a number that increases whenever
-//! another node becomes the stream's owner.
+//! A stream's *head* is its last sequence number and its epoch.
 
 use std::collections::{HashMap, HashSet};
 

@@ -2,10 +2,8 @@
 //! each stream ends, decides which appends to accept, and writes them with one statement. This
 //! takes two round trips, or more if it starts a task or has to read a stream's idempotency keys.
 //!
-//! A stream may be *attached* to a journal, a staging table for new chunks. The stream's chunks
-//! that are still in the journal are called its *tail*. This transaction also moves the tails to
-//! permanent storage, which consists of compressed *segments* and individual rows. In addition, it
-//! attaches streams to this node's current journal.
+//! This transaction also moves the tails of attached streams from their journal into segments and
+//! individual rows. In addition, it attaches streams to this node's current journal.
 
 use std::collections::{HashMap, HashSet};
 

@@ -5,10 +5,9 @@
 //! than [`LINGER`], the next commit starts anyway, but leaves out the streams that are still being
 //! written.
 //!
-//! A stream can be *attached* to this node's journal, a staging table that needs only one row for
-//! each commit. The small chunks of an attached stream go to the journal. The journal is replaced
-//! periodically, which is called *rotation*. *Compaction* then moves the old journal's chunks to
-//! permanent storage.
+//! A stream can be attached to this node's journal, which needs only one row for each commit. The
+//! small chunks of an attached stream go to the journal. The journal is replaced periodically,
+//! which is called *rotation*. Compaction then moves the old journal's chunks to permanent storage.
 //!
 //! All other appends lock their streams' rows, and so does compaction. A stream's row may already
 //! be locked, for example by a paused node. The commit then skips that stream, and a separate

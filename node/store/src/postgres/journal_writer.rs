@@ -1,7 +1,6 @@
-//! Opens, writes and deletes this node's journals. A journal temporarily stores the new chunks of
-//! many streams, and each write adds one row to it. Each journal has a list of streams that may no
-//! longer be written to it, called its *fence*. Another node can stop a stream's writes by adding
-//! the stream to that list. [`crate::logs::journals`] has the details.
+//! Opens, writes and deletes this node's journals. Each write adds one row to a journal. Another
+//! node can stop a stream's writes by adding the stream to the journal's fence.
+//! [`crate::logs::journals`] has the details.
 //!
 //! A write is a single statement, and is safe to retry. The rows of a journal are numbered, so a
 //! retry can see whether its row has already been inserted.

@@ -1,7 +1,6 @@
 //! The PostgreSQL store, which the nodes of a cluster share. Another node may write at any time, so
-//! a transaction locks a row before it checks the row's values. Each stream has an epoch, a number
-//! that increases when a node takes ownership of the stream. Writes with the epoch of a former
-//! owner are rejected.
+//! a transaction locks a row before it checks the row's values. Writes to a stream with the epoch
+//! of a former owner are rejected.
 //!
 //! Transactions use READ COMMITTED rather than SERIALIZABLE. The rows to lock are known, and
 //! waiting for a lock is cheaper than restarting after a serialisation failure. Lock a stream
@@ -10,6 +9,8 @@
 //!
 //! An acknowledged write must be durable, so connections turn `synchronous_commit` on if it is
 //! `off`. Other values of that setting concern standbys, and are left unchanged.
+//!
+//! The module `logs` explains tails and attached streams, and `logs::journals` explains fences.
 
 mod append_batch;
 mod append_plan;

@@ -1,10 +1,7 @@
 //! A node's cache of its own journals and of the streams that write to them. Any entry may be
 //! dropped at any time, because the same data can be read from the database.
 //!
-//! A journal temporarily stores the new chunks of many streams. A stream that writes to a journal
-//! is said to be *attached* to it. The chunks that the stream has in the journal are called its
-//! *tail*, and compaction moves them to permanent storage. Another node can stop a stream's writes
-//! by adding the stream to a list called the journal's *fence*.
+//! Another node can stop a stream's writes by adding the stream to the journal's fence.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 

@@ -1,8 +1,8 @@
 //! The embedded store, which uses SQLite with a write-ahead log and `synchronous=FULL`. One thread
 //! performs all writes with group commit, and a few connections serve reads.
 //!
-//! New chunks of tasks' output streams first go into the *chunk journal*, a table that stores the
-//! chunks of many streams in one row. They are later moved to their permanent tables.
+//! New chunks of tasks' output streams first go into the chunk journal. They are later moved to
+//! their permanent tables.
 
 pub mod backup;
 pub mod folder;

@@ -1,9 +1,7 @@
 //! The SQLite statements that move stream chunks from the temporary journal into their permanent
 //! tables. The PostgreSQL counterpart is `postgres::append_transaction`.
 //!
-//! A stream's *head* consists of two numbers: the stream's last sequence number, and its *epoch*,
-//! which increases whenever the stream gets a new owner. Consecutive small chunks are compressed
-//! together into one row, called a *segment*.
+//! A stream's *head* consists of two numbers: the stream's last sequence number and its epoch.
 
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::streams::chunk::Chunk;

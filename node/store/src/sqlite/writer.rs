@@ -1,8 +1,7 @@
 //! The embedded store's only writer thread. It runs the queued writes in one transaction, and
 //! replies once that transaction is durable. This group commit lets many writes share one fsync.
 //!
-//! Stream chunks go through the [`ChunkJournal`], which collects them in one row and later moves
-//! them to their permanent tables (compaction). Every other write has its own savepoint, so its
+//! Stream chunks go through the [`ChunkJournal`]. Every other write has its own savepoint, so its
 //! failure does not affect the rest of the batch.
 
 use std::collections::HashSet;

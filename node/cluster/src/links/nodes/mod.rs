@@ -1,9 +1,5 @@
 //! This node's view of the cluster. It tracks which nodes are members, and routes each incoming
 //! frame to the link actor that handles all traffic with the frame's sender.
-//!
-//! A `NodeKey` identifies one process of a node. A session is the numbered, acknowledged stream of
-//! frames exchanged with one such process, and gets a new *epoch* (a counter value) whenever it is
-//! reset. The fallback transport (Redis) carries frames when there is no direct connection.
 
 mod port;
 mod registration;

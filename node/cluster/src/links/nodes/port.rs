@@ -1,7 +1,7 @@
 //! Implements the [`Cluster`] trait, through which the `actors` crate sends messages to other
 //! nodes.
 //!
-//! Each other node (a peer) has a link actor, which sends the queued messages and the heartbeats.
+//! Each other node has a link actor, which sends the queued messages and the heartbeats.
 
 use std::sync::Arc;
 

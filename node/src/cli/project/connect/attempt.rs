@@ -1,6 +1,6 @@
-//! Runs a task once for `muster connect`. One such run is called an *attempt*. The attempt reads
-//! the conversation history, and calls the user's agent or model server (the upstream server). It
-//! then writes that server's response to the task's stream.
+//! Runs one attempt of a task for `muster connect`. The attempt reads the conversation history, and
+//! calls the user's agent or model server (the upstream server). It then writes that server's
+//! response to the task's stream.
 //!
 //! If the task is cancelled or assigned to another worker, the attempt's future is dropped.
 //! Dropping the future closes the request to the upstream server.

@@ -1,16 +1,15 @@
 //! Implements `muster connect`, which turns a user's existing agent server or model server into a
-//! Muster worker. The command takes (claims) tasks from Muster, and relays each task to that server
-//! (the upstream server). The user runs the command next to the upstream server, and only the
-//! command calls that server. This way, Muster nodes never have to connect to an address that a
-//! user has chosen.
+//! Muster worker. The command claims tasks from Muster, and relays each task to that server (the
+//! upstream server). The user runs the command next to the upstream server, and only the command
+//! calls that server. This way, Muster nodes never have to connect to an address that a user has
+//! chosen.
 //!
 //! # Layout
 //!
 //! * `attempt`: runs one attempt of a task, and writes the upstream response to the task's stream.
 //! * `server`: sends HTTP requests to the upstream server.
 //!
-//! A *capability* is a named kind of work, and the worker claims tasks from the queue of each
-//! capability that it serves. A *turn* is one message of a conversation together with its answer.
+//! The worker claims tasks from the queue of each capability that it serves.
 
 mod attempt;
 mod server;

@@ -1,10 +1,9 @@
-//! The binary format of a row in the chunk journal, which temporarily stores the new chunks of many
-//! streams. A row has a version byte, followed by one record for each append.
+//! The binary format of a row in the chunk journal. A row has a version byte, followed by one
+//! record for each append.
 //!
-//! A record contains the 16-byte task id, the epoch (a number that increases with each new owner of
-//! the stream), the first sequence number, the chunks (encoded by [`crate::logs::codec`]) and a
-//! checksum. Each record has its own checksum, so that damage to one record does not affect other
-//! streams.
+//! A record contains the 16-byte task id, the epoch, the first sequence number, the chunks (encoded
+//! by [`crate::logs::codec`]) and a checksum. Each record has its own checksum, so that damage to
+//! one record does not affect other streams.
 
 use std::collections::HashMap;
 

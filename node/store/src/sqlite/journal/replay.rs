@@ -1,5 +1,4 @@
-//! Rebuilds the memtable from the rows of the chunk journal, for example after a crash. The journal
-//! temporarily stores new stream chunks, and the memtable is its in-memory copy.
+//! Rebuilds the memtable from the rows of the chunk journal, for example after a crash.
 //!
 //! A row has one *record* for each append. A stream's last sequence number is called its *head*.
 //! The chunks that exist only in the journal are called its *tail*.

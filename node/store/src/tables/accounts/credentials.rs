@@ -3,8 +3,7 @@
 //!
 //! A *session* is a short-lived credential that was obtained with another credential, its `parent`.
 //! When one credential is used to create another, the first is called the *issuer* of the second
-//! (the column `made_by`). An *app key* is the credential of an app. An app holds the settings for
-//! one product's end users.
+//! (the column `made_by`).
 
 use std::collections::HashMap;
 

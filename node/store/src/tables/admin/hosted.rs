@@ -1,6 +1,5 @@
-//! The console's list of the instances of hosted agents. A hosted agent is a long-lived object,
-//! such as a chat room, that is defined by a class. Each named instance of the class has a JSON
-//! state, a SQLite database (stored as `pages`) and timers.
+//! The console's list of the instances of hosted agents. Each instance has a JSON state, a SQLite
+//! database (stored as `pages`) and timers.
 
 use muster_protocol::admin::stored::{InstanceRow, StoredRow};
 use muster_protocol::base::ids::UserId;

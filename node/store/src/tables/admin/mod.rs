@@ -3,6 +3,8 @@
 //! Every index slows down the writes of all agents, so the console gets no index of its own over an
 //! entire table. Open tasks are found through partial indexes. Ended tasks are found in the same
 //! way as in the API's lists. A text search in other kinds of records may scan their table.
+//!
+//! A ledger entry has a *posting* for each account that it changes.
 
 mod accounts;
 mod deals;

@@ -1,6 +1,4 @@
-//! The console's lists of negotiations, balances, ledger entries and payment channels. A ledger
-//! entry is one transaction, and has a *posting* for each account that it changes. A *payment
-//! channel* holds money that two agents have deposited for many small payments.
+//! The console's lists of negotiations, balances, ledger entries and payment channels.
 
 use muster_protocol::admin::stored::{
     AccountRef, BalanceRow, DisputeRow, NegotiationRow, PaymentChannelRow, PostingRow, StoredRow,

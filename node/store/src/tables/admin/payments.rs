@@ -1,8 +1,8 @@
 //! The console's list of payments, which are the ledger entries that move money between two agents.
 //!
-//! An entry has a *posting* for each account that it changes. A posting's *party* is the agent whose
-//! money the account holds, be it in the agent's own account, in escrow or in a payment channel. A
-//! *reversal* takes a payment back for a refund, so its payer gains money and its payee loses some.
+//! A posting's *party* is the agent whose money the account holds, be it in the agent's own
+//! account, in escrow or in a payment channel. A *reversal* takes a payment back for a refund, so
+//! its payer gains money and its payee loses some.
 
 use muster_protocol::admin::ListFilter;
 use muster_protocol::admin::stored::{PaymentRow, StoredRow, TransactionRow};

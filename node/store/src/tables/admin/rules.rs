@@ -1,5 +1,5 @@
-//! The console's list of the rules of all owners. A rule is a limit that a user sets on tasks, such
-//! as how many may run at once. `rule_sets` has one JSON document with all rules of each user.
+//! The console's list of the rules of all owners. `rule_sets` has one JSON document with all rules
+//! of each user.
 
 use muster_protocol::admin::stored::StoredRow;
 

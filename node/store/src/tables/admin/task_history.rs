@@ -1,9 +1,7 @@
 //! Queries for the console's task lists that include ended tasks. They find their rows in the same
 //! way as the API's lists.
 //!
-//! A task's `client` is the agent that submitted it, its `provider` is the agent that does the
-//! work, and `external_client` is the end user's name. A request to hire an agent is called a
-//! *hiring*. A search for a hiring's id finds its task.
+//! A task's `external_client` is the end user's name. A search for a hiring's id finds its task.
 
 use muster_protocol::admin::ListFilter;
 use muster_protocol::base::ids::UserId;

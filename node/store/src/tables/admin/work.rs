@@ -6,10 +6,10 @@
 //! * `queued` while the task waits for a worker, and `claimed` while a worker runs it.
 //! * `parked` while the task waits for something such as a child or an answer.
 //! * `held` while the task waits for an earlier task to end.
-//! * `limited` while a rule (a limit that its owner has set) keeps the task from starting. The
-//!   status "held" selects these tasks, and also the tasks that have a hold.
+//! * `limited` while a rule keeps the task from starting. The status "held" selects these tasks,
+//!   and also the tasks that have a hold.
 //!
-//! A task's `provider` is the agent that does the work, or [`NOBODY`] if there is none yet.
+//! A task's `provider` is [`NOBODY`] if it has none yet.
 
 use muster_protocol::admin::payment::TaskPayment;
 use muster_protocol::admin::stored::{

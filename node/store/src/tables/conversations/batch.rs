@@ -1,8 +1,5 @@
-//! Reads and writes conversations for a batch. A batch is one queue transaction that changes many
-//! jobs (queued tasks). It decides what to change from `TaskRelations`, which holds the data that
-//! is read here.
-//!
-//! A *turn* is a task that answers one message in a conversation.
+//! Reads and writes conversations for a batch. The batch decides what to change from
+//! `TaskRelations`, which holds the data that is read here.
 
 use std::collections::{BTreeMap, HashSet};
 

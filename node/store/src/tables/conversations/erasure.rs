@@ -2,9 +2,8 @@
 //! content of its tasks is then erased a few tasks at a time. The tasks' rows remain, because the
 //! payment ledger refers to them.
 //!
-//! A *turn* is the task that answers one message. A conversation's tasks are its turns and all of
-//! their descendants. The children of another owner's worker are not erased, but leave the
-//! conversation.
+//! A conversation's tasks are its turns and all of their descendants. The children of another
+//! owner's worker are not erased, but leave the conversation.
 
 use muster_protocol::base::ids::{ConversationId, TaskId};
 use muster_protocol::base::time::Timestamp;

@@ -1,7 +1,6 @@
-//! Reads the history of conversations. Each *turn* (the task that answers one message) has a row in
-//! `turns` that points to the previous turn. A turn's *path* consists of the turn and all of its
-//! predecessors, and its *depth* is the length of that path. Reading the newest turns of a path
-//! costs the same however long the path is.
+//! Reads the history of conversations. Each turn has a row in `turns` that points to the previous
+//! turn. A turn's *path* consists of the turn and all of its predecessors, and its *depth* is the
+//! length of that path. Reading the newest turns of a path costs the same however long the path is.
 //!
 //! A *fold* is a task's output chunks, combined into complete parts. Folds are saved in
 //! `turn_parts`, where they outlive the chunks.

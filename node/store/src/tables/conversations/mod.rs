@@ -1,5 +1,4 @@
-//! Stores conversations. A conversation is a named chat, in which each message creates a task,
-//! called a *turn*. Each turn points to the previous one, and editing a message starts a new
+//! Stores conversations. Each turn points to the previous one, and editing a message starts a new
 //! branch. The *head* is the last turn of the current branch.
 //!
 //! A conversation's *owner* is the client agent that created it, together with the end user, if

@@ -1,7 +1,6 @@
-//! Changes the order of a conversation's turns (the tasks that answer its messages). Each turn
-//! points to its predecessor, and its depth is its position in that sequence. Several turns can
-//! have the same predecessor, and each of them starts a branch. The *head* is the last turn of the
-//! current branch.
+//! Changes the order of a conversation's turns. Each turn points to its predecessor, and its depth
+//! is its position in that sequence. Several turns can have the same predecessor, and each of them
+//! starts a branch.
 //!
 //! This file removes a turn, or makes turns follow a different predecessor.
 

@@ -1,5 +1,5 @@
-//! Stores the state that a conversation turn (the task that answers one message) saves for later
-//! turns. A state is usually stored as a delta from an earlier state, called its base.
+//! Stores the state that a conversation turn saves for later turns. A state is usually stored as a
+//! delta from an earlier state, called its base.
 //!
 //! A saved state is used only after its turn has completed. If a worker starts a turn again, the
 //! states that the earlier run saved are deleted.

@@ -1,6 +1,5 @@
 //! Finds an agent's *invitations*: the price negotiations and payment channels that are waiting for
-//! the agent's response. A payment channel holds money that two agents have deposited for many
-//! small payments. `agent_a` opens the channel, and `agent_b` must accept it.
+//! the agent's response. `agent_a` opens a payment channel, and `agent_b` must accept it.
 //!
 //! The query runs whenever a client joins the topic `agent:<id>`. It is therefore a single
 //! statement that reads no documents.

@@ -1,4 +1,4 @@
-//! Records which tasks wait for a *deal*, which is a negotiation or a team's vote.
+//! Records which tasks wait for a deal.
 //!
 //! The table `deal_waits` works as an outbox. A transaction that changes a deal marks the deal's
 //! row as due, and the waiting task is woken later. The deal may change again while its row is

@@ -1,14 +1,8 @@
 //! Begins the erasure of a user, agent or end user. The table `erasures` records each erasure until
 //! it is finished, so that it can be resumed after a crash.
 //!
-//! * A *user* is a person's account. An *agent* is a program's account.
-//! * An agent's *owner* is the user that it belongs to. Erasing a user also erases the user's
-//!   agents.
-//! * A *client* is an agent that submits tasks.
-//! * An *end user* is a person who uses a client's product, and needs no account. The client's id
-//!   and a name identify the end user.
-//! * A *class* defines a hosted agent, which is a long-lived object such as a chat room. The owner
-//!   of a class is a user or an agent.
+//! Erasing a user also erases the user's agents. An end user is identified by its client's id and a
+//! name. The owner of a class of hosted agents is a user or an agent.
 
 use muster_protocol::base::ids::CredentialId;
 use muster_protocol::base::json::Json;

@@ -1,6 +1,6 @@
-//! Finds the tasks that must not be erased yet because of their undos. An *undo* is a task that
-//! reverses one step of a failed or cancelled task. It reads the step's result from that task, and
-//! the task's rows also keep the task's steps, undos and retries in order.
+//! Finds the tasks that must not be erased yet because of their undos. An undo reads its step's
+//! result from the failed or cancelled task, and the task's rows also keep the task's steps, undos
+//! and retries in order.
 //!
 //! A request to delete such a task is rejected. An erasure that has already begun waits instead.
 //! An account cannot be erased either while an undo or another cleanup of its agents has yet to run.

@@ -1,6 +1,4 @@
-//! Records who owns each class of hosted agents, and who may access the class's instances. A hosted
-//! agent is a long-lived object, such as a chat room, and an instance is one named object of a
-//! class.
+//! Records who owns each class of hosted agents, and who may access the class's instances.
 //!
 //! `access` is the level of access that the class's code asks for. `access_min` is the least strict
 //! level that is allowed. When a class changes owner, `access_min` is set so that the former

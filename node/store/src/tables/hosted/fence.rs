@@ -1,7 +1,7 @@
 //! Stops this node's hosted agents from saving after the database has lost the node's commits.
 //!
-//! An *instance* is one named hosted agent. Before it runs, its node *claims* it, which gives it a
-//! new, higher *epoch*. The store normally rejects a save only if the save's epoch is outdated.
+//! Each claim of an instance gives it a higher epoch. The store normally rejects a save only if the
+//! save's epoch is outdated.
 //!
 //! An instance saves only the pages of its SQLite database that have changed. If earlier saves were
 //! lost, saving on top of the older pages would corrupt that database. The epoch does not prevent

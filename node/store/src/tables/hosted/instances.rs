@@ -1,10 +1,8 @@
-//! Stores the state of each instance of a hosted agent, and the pages of its SQLite database. A
-//! hosted agent is a long-lived object, such as a chat room, and an instance is identified by its
-//! class and its name.
+//! Stores the state of each instance of a hosted agent, and the pages of its SQLite database. An
+//! instance is identified by its class and its name.
 //!
-//! To run an instance, a node first *claims* it, which makes the node its owner. Each claim gives
-//! the instance a higher *epoch* number. Every write by a node locks the instance's row and checks
-//! the epoch, so a former owner's writes are rejected.
+//! Every write by a node locks the instance's row and checks the epoch, so a former owner's writes
+//! are rejected.
 
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;

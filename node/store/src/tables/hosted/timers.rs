@@ -1,14 +1,11 @@
-//! Stores the timers of hosted agents. A hosted agent is a long-lived object, such as a chat room,
-//! and an instance is identified by its class and its name. A timer is a scheduled call of one of
-//! an instance's methods.
+//! Stores the timers of hosted agents. A timer is a scheduled call of one of an instance's methods.
 //!
 //! The column `at` is the time for which the call is scheduled. `wakes_at` starts with the same
 //! value. A node that runs the timer *leases* it, which reserves the timer for a limited time. The
 //! node moves `wakes_at` to the end of that time, so the timer becomes due again if the node dies.
 //!
-//! The column `likeness` is a hash by which equivalent timers are recognized. An instance's `epoch`
-//! number rises each time a node takes over the instance, so the store can reject a node that no
-//! longer owns it.
+//! The column `likeness` is a hash by which equivalent timers are recognized. By an instance's
+//! `epoch`, the store can reject a node that no longer owns it.
 
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;

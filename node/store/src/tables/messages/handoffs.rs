@@ -1,5 +1,4 @@
-//! Stores handoffs. A handoff is a message that offers a task to another agent, which can accept or
-//! decline the task.
+//! Stores handoffs, which their recipients can accept or decline.
 
 use muster_protocol::base::ids::{MessageId, TaskId};
 use muster_protocol::base::json::Json;

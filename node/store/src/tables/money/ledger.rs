@@ -2,10 +2,9 @@
 //! which changes the balance of one account. An entry is stored in the same transaction as the
 //! change that causes it, and a unique constraint rejects a second entry for the same operation.
 //!
-//! An account's key is `(kind, account, side)`. A payment channel holds money that two agents have
-//! deposited for many small payments. It has one account for each agent, and `side` tells the two
-//! apart. For all other accounts, `side` is 0. For money in escrow or in a payment channel,
-//! `holder` is the agent whose money it is.
+//! An account's key is `(kind, account, side)`. A payment channel has one account for each of its
+//! two agents, and `side` tells the two apart. For all other accounts, `side` is 0. For money in
+//! escrow or in a payment channel, `holder` is the agent whose money it is.
 //!
 //! Every entry goes through [`post_all`], which also queues its webhook events, so no event can be
 //! missed. If no webhooks exist, this costs one lookup.

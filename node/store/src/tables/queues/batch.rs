@@ -2,14 +2,10 @@
 //! assigns queued tasks to workers. The [`Assigner`] makes all decisions. This file reads the rows
 //! that the assigner needs, and writes the results.
 //!
-//! A *lane* is one queue, and a *job* is an entry in it, usually a task. A *scan* reads the next
-//! jobs of a lane for idle workers. A worker that takes a job is said to *claim* it.
+//! A *scan* reads the next jobs of a lane for idle workers.
 //!
-//! A *rule* is a limit that an owner sets on tasks, and a *limit counter* tracks how much of that
-//! limit is in use. `assigner.admission` applies the rules. If a limit blocks a job, the job is
-//! moved to a *wait lane*.
-//!
-//! A *turn* is a task that answers a message in a conversation.
+//! `assigner.admission` applies the rules. If a limit blocks a job, the job is moved to a wait
+//! lane.
 
 use std::collections::{BTreeSet, HashSet};
 use std::sync::Arc;

@@ -1,12 +1,9 @@
-//! Finds the *blocked* tasks of a batch, which is one transaction that changes many tasks. A task
-//! is blocked if it needs a row that another transaction has locked. The caller postpones blocked
-//! tasks to a later batch. The rows of all other tasks are locked here.
+//! Finds the *blocked* tasks of a batch. A task is blocked if it needs a row that another
+//! transaction has locked. The caller postpones blocked tasks to a later batch. The rows of all
+//! other tasks are locked here.
 //!
 //! Some rows, such as a ledger account, are shared by many tasks and are locked most of the time.
 //! Such a row blocks a task only if a long-running transaction holds the lock.
-//!
-//! A *turn* is a task that answers a message in a conversation. A *rule* is a limit that an owner
-//! sets on tasks, and a *limit counter* tracks how much of that limit is in use.
 
 use std::collections::{BTreeMap, HashSet};
 

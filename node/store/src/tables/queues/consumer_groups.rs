@@ -1,5 +1,5 @@
-//! Stores the consumer groups of the `/v1` realtime API. Each group has its own queue (a lane), so
-//! that only one subscriber in the group processes each message.
+//! Stores the consumer groups of the `/v1` realtime API. Each group has its own lane, so that only
+//! one subscriber in the group processes each message.
 
 use muster_protocol::base::ids::AppId;
 use muster_protocol::base::time::Timestamp;

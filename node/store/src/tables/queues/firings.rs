@@ -1,6 +1,6 @@
-//! Fires the schedules that are due. A *firing* is one run of a schedule. It usually creates a task
-//! (a job), and may interrupt the task of the previous run. One transaction (a batch) advances the
-//! schedules and creates their tasks, so each run starts exactly once.
+//! Fires the schedules that are due. A *firing* is one run of a schedule. It usually creates a
+//! task, and may interrupt the task of the previous run. One batch advances the schedules and
+//! creates their tasks, so each run starts exactly once.
 
 use muster_protocol::queues::batch::{Batch, BatchResult};
 use muster_protocol::queues::firings;

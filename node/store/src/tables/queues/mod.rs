@@ -1,7 +1,6 @@
-//! The SQL for the task queues. A *lane* is one queue, and a *job* is an entry in it: usually a
-//! task. The table `work` stores the jobs, and its column `turn` is the position in the lane. Most
-//! changes are made by a *batch*, which is one transaction that changes many jobs. *Rules* are the
-//! limits that owners set on their tasks, and each node caches them.
+//! The SQL for the task queues. The table `work` stores the jobs, and its column `turn` is the
+//! position in the lane. Most changes are made by a batch. Each node caches the rules. A *limit
+//! counter* tracks how much of a rule's limit is in use.
 //!
 //! A search for available work skips locked rows. In contrast, an operation on a specific task
 //! waits for its locks. To avoid deadlocks, it takes them in this order: limits on open tasks,

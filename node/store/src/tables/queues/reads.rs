@@ -1,10 +1,9 @@
 //! Read-only queries on the task queues. They take no locks.
 //!
-//! The table `work` has a row for each job (a queued task or message). Its column `lane` identifies
-//! the queue. Its column `turn` is the job's position, and is null unless the job is waiting in
-//! that queue. A *rule* is a limit that an owner sets on tasks. Lane ids from [`FIRST_WAIT_LANE`]
-//! up belong to *wait lanes*, which contain the jobs that a rule blocks. Each *provider* (an agent
-//! that does work) also has a lane of its own, with the agent's id.
+//! The table `work` has a row for each job. Its column `lane` identifies the queue. Its column
+//! `turn` is the job's position, and is null unless the job is waiting in that queue. Lane ids from
+//! [`FIRST_WAIT_LANE`] up belong to wait lanes. Each provider also has a lane of its own, with the
+//! agent's id.
 
 use muster_protocol::agents::account::CredentialOwner;
 use muster_protocol::base::ids::TaskId;

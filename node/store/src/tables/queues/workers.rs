@@ -1,9 +1,9 @@
 //! Reads the agents that work on queued tasks, and their claims.
 //!
-//! A worker that takes a job (a queued task) has a *claim* on it. A claim that was made over a
-//! socket lasts while the worker is connected. The column `work.holder` then names the server
-//! process that has the socket, and the table `holders` records when each process was last seen. A
-//! claim without a socket is called a *lease*, and the worker must renew it.
+//! A claim that was made over a socket lasts while the worker is connected. The column
+//! `work.holder` then names the server process that has the socket, and the table `holders` records
+//! when each process was last seen. A claim without a socket is called a *lease*, and the worker
+//! must renew it.
 //!
 //! A job is a *suspect* if it may have crashed an earlier worker. Its `suspect_limit` restricts how
 //! many jobs may run in the same worker. A [`WorkerLoad`] summarizes one worker's jobs and their

@@ -1,6 +1,5 @@
-//! Stores realtime apps, their keys and their usage counters. An app holds the settings for one
-//! product's realtime (publish/subscribe) channels and end users. An agent can be *bound* to at
-//! most one app.
+//! Stores realtime apps, their keys and their usage counters. An agent can be *bound* to at most
+//! one app.
 
 use muster_protocol::base::ids::{AgentId, AppId, AppKeyId, CredentialId, UserId};
 use muster_protocol::base::json::Json;

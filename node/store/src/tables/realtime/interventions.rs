@@ -1,6 +1,6 @@
 //! Stores interventions. An intervention is a question to a person from a program in a realtime
-//! app. `peer` is the connected client to which the question is addressed. A question is called
-//! *settled* once it is no longer waiting for an answer.
+//! app. The question is addressed to `peer`. A question is called *settled* once it is no longer
+//! waiting for an answer.
 
 use muster_protocol::base::idempotency::Hash;
 use muster_protocol::base::ids::{AppId, InterventionId};

@@ -1,13 +1,11 @@
-//! Reads and writes the data with which a batch (a queue transaction) enforces rules. A rule is a
-//! limit that an owner sets on tasks. None of this runs if the batch's tasks match no rule.
+//! Reads and writes the data with which a batch enforces rules. None of this runs if the batch's
+//! tasks match no rule.
 //!
 //! The [`Assigner`] decides which tasks go to which workers, and its `admission`
 //! ([`RuleAdmission`]) decides which tasks the rules allow to start. This file loads the rows that
 //! they request.
 //!
-//! A *limit counter* (in SQL, an allowance) tracks how much of a rule's limit is in use. Once the
-//! limit is used up, further jobs (tasks) wait in queues that are called the counter's *wait
-//! lanes*. Locking a counter also protects its wait lanes.
+//! Locking a limit counter also protects its wait lanes.
 //!
 //! To *serve* a wait lane is to release its first jobs. A counter's lanes are served in the order
 //! of their positions. Jobs belong to *fairness groups* (the column `party`), such as one group per

@@ -1,17 +1,16 @@
-//! Locks, reads and writes limit counters. A rule is a limit that an owner sets on tasks. A limit
-//! counter tracks how much of that limit is in use, for example by one customer. Each counter has
-//! its own lock, so a transaction waits only for others that use the same limit.
+//! Locks, reads and writes limit counters. A limit counter tracks how much of a rule's limit is in
+//! use, for example by one customer. Each counter has its own lock, so a transaction waits only for
+//! others that use the same limit.
 //!
 //! In SQL, a counter is called an allowance. The column `claims` holds the number of running tasks
-//! that count against it. The tasks that it blocks wait in queues that are called *wait lanes*.
+//! that count against it. The tasks that it blocks wait in its wait lanes.
 //!
 //! A counter's row in `allowances` serves as the lock, and stores when the counter must next be
 //! checked. The state that changes with every task is in `allowance_versions`. That table's key
 //! increases with each change, which keeps lookups fast (see [`crate::tables::agents::outcomes`]).
 //!
-//! A batch (a queue transaction) first locks its tasks. It then locks the counters that it is known
-//! to need, in id order. If a task turns out to need another counter that is already locked, the
-//! batch skips that task.
+//! A batch first locks its tasks. It then locks the counters that it is known to need, in id order.
+//! If a task turns out to need another counter that is already locked, the batch skips that task.
 //!
 //! When a worker takes a task, usage counters are read without a lock, so that the worker does not
 //! wait for usage reports.

@@ -1,16 +1,15 @@
-//! Stores rules. With a rule, an owner limits how many tasks may run and how much those tasks may
-//! use. A rule applies to the tasks that have the tags in `rule.wanted`. It limits one or more
-//! *meters*, which are named quantities such as `tokens` or the number of running tasks.
+//! Stores rules. A rule applies to the tasks that have the tags in `rule.wanted`. It limits one or
+//! more meters, such as `tokens` or the number of running tasks.
 //!
 //! Each limit has *limit counters* (the table `allowances`), one for each value of the rule's `per`
 //! tag. For example, a rule with `per: customer` has one counter for each customer. Tasks that a
-//! limit blocks are moved to a separate queue, called a *wait lane*.
+//! limit blocks are moved to a wait lane.
 //!
-//! A batch (a queue transaction) uses a cached copy of the rules. The check that the copy is
-//! current is part of a statement that the batch runs anyway, so a task that matches no rule costs
-//! no extra statement. A running task that counts against a limit has a row in `rule_claims`. That
-//! row is written when a worker takes the task and deleted when the worker no longer holds it, each
-//! time in the same transaction, so the count cannot drift.
+//! A batch uses a cached copy of the rules. The check that the copy is current is part of a
+//! statement that the batch runs anyway, so a task that matches no rule costs no extra statement. A
+//! running task that counts against a limit has a row in `rule_claims`. That row is written when a
+//! worker takes the task and deleted when the worker no longer holds it, each time in the same
+//! transaction, so the count cannot drift.
 //!
 //! When a rate limit is exhausted, its counter stores the time at which to check the waiting tasks
 //! again. When a rule changes, all of the owner's wait lanes are checked again immediately.

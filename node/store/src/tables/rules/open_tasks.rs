@@ -1,15 +1,12 @@
-//! Enforces the rules that limit how many open (unfinished) tasks an owner has. A rule applies to
-//! the tasks that have the tags in `rule.wanted`. If it has a `per` tag, it has a separate *limit
-//! counter* for each value of that tag, for example for each customer.
+//! Enforces the rules that limit how many open tasks an owner has.
 //!
-//! `rule_open_tasks` has one row for each open task that a limit counter counts. (The SQL calls a
-//! limit counter an allowance.) The row is written with the task, and deleted by the transaction
-//! that ends the task. A transaction that submits a task first locks the task's counters, before it
-//! locks any task, and then counts their rows. Ending a task needs no lock on the counters.
+//! `rule_open_tasks` has one row for each open task that a limit counter counts. The row is written
+//! with the task, and deleted by the transaction that ends the task. A transaction that submits a
+//! task first locks the task's counters, before it locks any task, and then counts their rows.
+//! Ending a task needs no lock on the counters.
 //!
-//! A batch (a queue transaction) enforces these limits itself, and can reject one task without
-//! failing the others. Any other transaction that creates a top-level task must use
-//! `write_submission` to enforce them.
+//! A batch enforces these limits itself, and can reject one task without failing the others. Any
+//! other transaction that creates a top-level task must use `write_submission` to enforce them.
 
 use std::collections::HashMap;
 

@@ -1,13 +1,9 @@
 //! Recounts the bytes that a user or an end user stores, for storage quotas.
 //!
-//! * A *user* is a person's account. An *agent* is a program's account.
-//! * An agent's *owner* is the user that it belongs to. The agent's data counts against that user's
-//!   quota. All agents without an owner share one quota.
-//! * A *client* is the agent that submitted a task, or that created a file or a schedule.
-//! * An *end user* is a person who uses a client's product, and needs no account. The client gives
-//!   each end user a name, which is stored in `external_client`.
-//! * A *class* defines a hosted agent, which is a long-lived object such as a chat room. Each named
-//!   object of the class is an *instance*. [`CLASS_OWNER`] says whose quota it uses.
+//! An agent's data counts against its owner's quota. All agents without an owner share one quota.
+//! The `client` of a file or a schedule is the agent that created it, and an end user's name is
+//! stored in `external_client`. [`CLASS_OWNER`] says whose quota an instance of a hosted agent
+//! uses.
 //!
 //! The count uses many short reads instead of one long transaction. It is cheap for large values,
 //! because `octet_length` does not read them. Each row also counts a fixed overhead, which is

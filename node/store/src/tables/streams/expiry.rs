@@ -1,5 +1,4 @@
-//! The sweep that deletes the chunks (pieces of streamed output) of ended tasks once their
-//! retention period has passed.
+//! The sweep that deletes the chunks of ended tasks once their retention period has passed.
 
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::time::Timestamp;

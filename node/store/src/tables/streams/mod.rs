@@ -1,12 +1,11 @@
 //! Claims and reads the output streams of tasks. Appending chunks is specific to each database: see
 //! [`crate::sqlite::journal`] and [`crate::postgres::appends`].
 //!
-//! A node *claims* a stream to become its only writer. Each claim gets a higher *epoch* number than
-//! the last, so the store can recognise and reject the writes of a former writer.
+//! A node *claims* a stream to become its only writer. Each claim gets a higher epoch than the
+//! last, so the store can recognise and reject the writes of a former writer.
 //!
-//! New chunks are first written to a *journal*, which stores the chunks of many streams together,
-//! and are later moved to each stream's own rows. With SQLite, the chunks that are still in the
-//! journal are read from a copy in memory, the *memtable*.
+//! New chunks are first written to a journal, and are later moved to each stream's own rows. With
+//! SQLite, the chunks that are still in the journal are read from a copy in memory, the *memtable*.
 
 mod answers;
 pub(crate) mod expiry;

@@ -1,6 +1,6 @@
-//! The boundary between owners within a tree of tasks. A *side* is an owner with all of its agents,
-//! or an agent without an owner. A child is *foreign* if its client is on another side than its
-//! parent's client. Such a child is a seller's own work, so it outlives whatever the buyer deletes.
+//! The boundary between owners within a tree of tasks. A child is *foreign* if its client is on
+//! another side than its parent's client. Such a child is a seller's own work, so it outlives
+//! whatever the buyer deletes.
 //!
 //! `protocol/src/tasks/access.rs` has the rest of the access policy.
 

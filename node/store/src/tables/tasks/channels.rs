@@ -1,7 +1,6 @@
 //! Stores task channels. A task channel carries two streams of binary chunks (input and output)
-//! between a task's client and its provider, which is the agent that does the work. The channel
-//! also carries the provider's progress and its checkpoints. A checkpoint is a JSON state that the
-//! provider saves so that it can resume the task.
+//! between a task's client and its provider. The channel also carries the provider's progress and
+//! its checkpoints.
 //!
 //! The sender numbers each chunk (the column `seq`), and chunks may arrive out of order. The column
 //! `nth` numbers the chunks in order of arrival. The column `heard_by` is the agent that was last

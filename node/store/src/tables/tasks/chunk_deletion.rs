@@ -3,9 +3,8 @@
 //! stream is deleted in several transactions.
 //!
 //! A stream's chunks can be stored in three places: as single rows of `chunks`, packed together in
-//! *segments* (rows of `stream_segments`), or in a *journal*, which buffers the new chunks of many
-//! streams. A task can also have a *channel*, which carries binary input and output in
-//! `task_channel_chunks`.
+//! segments (rows of `stream_segments`), or in a journal. A task can also have a *channel*, which
+//! carries binary input and output in `task_channel_chunks`.
 
 use muster_protocol::base::ids::TaskId;
 

@@ -1,9 +1,8 @@
-//! Stores cleanups. A cleanup is work that a handler registers to run after its own task has ended,
-//! such as deleting temporary files. Rows of `cleanups` change only while their task is locked, so
-//! the transaction that ends the task sees all of them.
+//! Stores cleanups. Rows of `cleanups` change only while their task is locked, so the transaction
+//! that ends the task sees all of them.
 //!
-//! A worker sends a new cleanup when it renews its claim (its exclusive right to run the task). The
-//! transaction that ends the task also creates a task for each cleanup, in [`submission`].
+//! A worker sends a new cleanup when it renews its claim. The transaction that ends the task also
+//! creates a task for each cleanup, in [`submission`].
 //!
 //! The ended task's result is not copied into its cleanups. It is read from the task whenever a
 //! worker claims a cleanup. Erasing the task therefore leaves no copy of the result behind.

@@ -5,11 +5,10 @@
 //! The column `queue` holds the task's queue record, a JSON document with the task's queue options,
 //! its links to related tasks, and what it is waiting for. Some other columns need explaining:
 //!
-//! * `provider` is the agent that does the work, and `external_client` is the end user for whom it
-//!   is done.
+//! * `external_client` is the end user for whom the work is done.
 //! * `claims` comes from the end user's access token. It has nothing to do with a worker's claim.
 //! * `flags` repeats some facts of the queue record for queries (see [`flags`]).
-//! * `hiring` is set if the task was created by a hiring, which is a request to hire an agent.
+//! * `hiring` is set if the task was created by a hiring.
 //! * `has_chunks` is set if the task may have stored chunks, either in its output stream or in its
 //!   channel (a pair of binary streams between the client and the provider).
 

@@ -1,7 +1,7 @@
 //! Reads a task's JSON documents. A corrupt document is replaced by a placeholder, so that one bad
-//! row cannot fail a transaction that changes many tasks. A job (a queued task or message) is
-//! cancelled if it has lost its state, its input or its queue record (the document with its options
-//! and its links to related tasks).
+//! row cannot fail a transaction that changes many tasks. A job is cancelled if it has lost its
+//! state, its input or its queue record (the document with its options and its links to related
+//! tasks).
 
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::json::Json;

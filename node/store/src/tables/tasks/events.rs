@@ -1,9 +1,9 @@
 //! Reads the external events that were sent to tasks, and stores the secrets of tasks' callback
 //! URLs. An event has a name and a body, and wakes a task that waits for that name.
 //!
-//! A retry is a new task that continues a failed or cancelled one, and it inherits that task's
-//! events (see [`super::retries`]). An event can be withheld, so that it is not delivered again.
-//! Its column `withheld_from` then names the first retry that does not receive it.
+//! A retry inherits the events of the task that it continues (see [`super::retries`]). An event can
+//! be withheld, so that it is not delivered again. Its column `withheld_from` then names the first
+//! retry that does not receive it.
 
 pub mod batch;
 pub mod inheritance;

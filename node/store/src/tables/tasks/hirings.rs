@@ -1,5 +1,5 @@
-//! Stores hirings. A hiring records a request to hire an agent at its listed price, and points to
-//! the task that does the work. Both are stored in one transaction.
+//! Stores hirings. A hiring points to the task that does the work. Both are stored in one
+//! transaction.
 
 use std::sync::Arc;
 

@@ -1,13 +1,10 @@
-//! Stores the changes that the task state machine has made to jobs. A job is a task, or a queued
-//! realtime message, together with its queue state.
+//! Stores the changes that the task state machine has made to jobs.
 //!
 //! Every new task and every change of a task's status is written by [`save`]. It also writes the
 //! task's timeline (its history of status changes), queue entry, counters, payments and webhooks.
 //!
 //! `job.as_created` is set only if this transaction creates the task. `job.last_seq` is the last
-//! sequence number of the task's output stream, if that number is known. *Rules* are the limits
-//! that owners set on their tasks. A *direct* task is addressed to one agent and bypasses the
-//! queue.
+//! sequence number of the task's output stream, if that number is known.
 
 pub(crate) mod after_end;
 pub mod disputes;

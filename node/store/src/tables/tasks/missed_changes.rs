@@ -3,7 +3,7 @@
 //!
 //! The table `heard` stores a cursor for each reader (an agent or user) and node. The cursor says
 //! which notifications the node has delivered to that reader. An agent is notified as a task's
-//! client, which submitted the task, or as its provider, which does the work.
+//! client or as its provider.
 
 use muster_protocol::agents::account::CredentialOwner;
 use muster_protocol::base::ids::TaskId;

@@ -3,9 +3,8 @@
 //! [`columns`] maps a task to its row, and [`reads`] loads tasks. [`jobs`] stores the changes that
 //! the task state machine has made. The filters of task lists are in [`selection`] and [`lists`].
 //!
-//! A *hiring* is a request to hire an agent at its listed price, and points to the task that does
-//! the work. A *note* is a message that a task's client and worker send each other about the task.
-//! A task's *timeline* is the history of its status changes.
+//! A *note* is a message that a task's client and worker send each other about the task. A task's
+//! *timeline* is the history of its status changes.
 
 pub(crate) mod boundary;
 pub(crate) mod channels;

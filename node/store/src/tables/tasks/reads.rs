@@ -1,5 +1,5 @@
-//! Reads tasks and their timelines (their histories of status changes). A list loads large tasks
-//! one at a time and stops when the page is full, which bounds its memory use.
+//! Reads tasks and their timelines. A list loads large tasks one at a time and stops when the page
+//! is full, which bounds its memory use.
 
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::tasks::bulk::BulkOperation;

@@ -1,5 +1,5 @@
-//! Links tasks to their retries. A retry is a new task that continues a failed or cancelled one.
-//! The table `retry_links` joins a task and its successive retries into a *chain*.
+//! Links tasks to their retries. The table `retry_links` joins a task and its successive retries
+//! into a *chain*.
 //!
 //! External events and callback URLs belong to the whole chain, and are stored once, under its last
 //! task. Some code has only the id of an earlier task, for example when an event arrives or a

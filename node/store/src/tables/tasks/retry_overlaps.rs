@@ -1,5 +1,4 @@
-//! Keeps two retries from doing the same work at the same time. A retry is a new task that continues
-//! a failed or cancelled one.
+//! Keeps two retries from doing the same work at the same time.
 
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::TaskId;

@@ -1,5 +1,4 @@
-//! Finds and records stalled tasks. An open task has stalled if its provider (the agent that should
-//! do the work) has gone offline.
+//! Finds and records stalled tasks. An open task has stalled if its provider has gone offline.
 
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::time::Timestamp;

@@ -1,11 +1,8 @@
-//! Reads step records and task logs. A step record stores the result of one operation of a handler,
-//! so that the operation need not be repeated when the handler runs again. [`crate::append::steps`]
-//! writes the records.
+//! Reads step records and task logs. [`crate::append::steps`] writes the records.
 //!
 //! A record has the status `waiting` while its operation waits for a child task or an answer.
 //! `began` and `order` place the operation's start and end among the task's other operations. A
-//! *cleanup* is work that a handler registers to run after its task has ended. A `former_child` is
-//! the child task that a step had started before a retry reset the step.
+//! `former_child` is the child task that a step had started before a retry reset the step.
 
 pub mod batch;
 pub(super) mod outcomes;

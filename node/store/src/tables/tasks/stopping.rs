@@ -1,6 +1,6 @@
-//! Keeps the table `stopping_attempts`. It has a row for each attempt (one worker's run of a task)
-//! that has ended while its steps may still be running. The worker deletes the row by reporting that
-//! the steps have stopped. Without a report, the row stays until its task is deleted.
+//! Keeps the table `stopping_attempts`. It has a row for each attempt that has ended while its
+//! steps may still be running. The worker deletes the row by reporting that the steps have stopped.
+//! Without a report, the row stays until its task is deleted.
 
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::time::Timestamp;

@@ -1,5 +1,5 @@
-//! Stores the messages that a task's client and its provider (the agent that does the work) send
-//! each other about the task. The table is named `notes`.
+//! Stores the messages that a task's client and its provider send each other about the task. The
+//! table is named `notes`.
 
 use muster_protocol::base::ids::{HiringId, TaskId};
 use muster_protocol::tasks::record::{Task, TaskMessage};

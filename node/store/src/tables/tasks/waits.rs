@@ -1,9 +1,7 @@
-//! Stores the data that a task needs in order to wait and resume: checkpoints (states that its
-//! worker saved), messages, changed options and server parts. Also finds the descendants for which
-//! a task may be waiting.
+//! Stores the data that a task needs in order to wait and resume: checkpoints, messages, changed
+//! options and server parts. Also finds the descendants for which a task may be waiting.
 //!
-//! A *turn* is a task that answers a message in a conversation. It can save state for later turns
-//! in `turn_states`.
+//! A turn can save state for later turns in `turn_states`.
 //!
 //! A *server part* is a piece of a task's output that the server writes rather than the worker,
 //! such as a question or its answer. It is first stored in `server_parts`. The node that writes the

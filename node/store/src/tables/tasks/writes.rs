@@ -1,10 +1,8 @@
-//! Creates, starts, ends and reassigns tasks outside the queue's shared transactions (batches).
-//! This mostly concerns direct tasks, which are addressed to one agent (their provider) and bypass
-//! the queue. A `Job` wraps a task so that the task state machine can apply events to it.
+//! Creates, starts, ends and reassigns tasks outside the queue's batches. This mostly concerns
+//! direct tasks. A `Job` wraps a task so that the task state machine can apply events to it.
 //!
 //! Every change of state first locks the row of the task's stream. That row holds the stream's
-//! *epoch*, a number that increases whenever a node takes over the stream. The epoch therefore
-//! shows whether the calling node still owns the stream.
+//! epoch, which shows whether the calling node still owns the stream.
 
 use std::collections::{HashMap, HashSet};
 

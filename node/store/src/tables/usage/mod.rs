@@ -1,9 +1,9 @@
 //! Stores how much tasks have used, such as tokens or money.
 //!
 //! Many usage reports share one transaction (see `reports`). Each report adds rows for its task. It
-//! also updates the owner's usage limits (rules) and the budget that apply to that task, and
-//! returns a *verdict* that tells the worker whether the usage was counted. A budget covers a
-//! *tree*, which is a task and its descendants.
+//! also updates the owner's usage rules and the budget that apply to that task, and returns a
+//! *verdict* that tells the worker whether the usage was counted. A budget covers a *tree*, which
+//! is a task and its descendants.
 //!
 //! `sums` adds up the rows when totals are requested. Stored bytes are counted in `tables::storage`
 //! instead.

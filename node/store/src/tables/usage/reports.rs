@@ -1,8 +1,7 @@
 //! Records many usage reports in one transaction. A report gives the amounts that a task has used
-//! of one or more *meters*, which are named quantities such as `tokens`. The amounts are added to
-//! the task's own usage, to the budget that covers the task, and to the counters of the rules (the
-//! owner's limits) that apply to the task. The budget is set on the task itself or on one of its
-//! ancestors, and that task is called the *budget root*.
+//! of one or more meters. The amounts are added to the task's own usage, to the budget that covers
+//! the task, and to the counters of the rules that apply to the task. The budget is set on the task
+//! itself or on one of its ancestors, and that task is called the *budget root*.
 //!
 //! The transaction locks the tasks, then the limit counters, and then the budgets.
 

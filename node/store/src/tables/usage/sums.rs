@@ -1,6 +1,5 @@
-//! Adds up usage rows on request. Each row has an amount of one *meter*, which is a named quantity
-//! such as `tokens`. Totals are stored only for deleted tasks, because every report would otherwise
-//! have to update a row that many tasks share.
+//! Adds up usage rows on request. Each row has an amount of one meter. Totals are stored only for
+//! deleted tasks, because every report would otherwise have to update a row that many tasks share.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;

@@ -1,10 +1,8 @@
-//! Reads and writes external events for a batch (one transaction that changes many tasks). An
-//! external event is a named message from another system, and wakes a task that waits for that
-//! name. The batch reads the events after locking their tasks, so it cannot miss a concurrent
-//! event.
+//! Reads and writes external events for a batch. The batch reads the events after locking their
+//! tasks, so it cannot miss a concurrent event.
 //!
-//! `batch.events` is something else: it lists all changes that the batch makes to its jobs (queued
-//! tasks). The arrival of an external event is one kind of change.
+//! `batch.events` is something else: it lists all changes that the batch makes to its jobs. The
+//! arrival of an external event is one kind of change.
 
 use std::collections::HashMap;
 

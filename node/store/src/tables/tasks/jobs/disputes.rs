@@ -1,5 +1,5 @@
-//! Stores what disputes need besides the task's own record: whether the task's provider (the agent
-//! that does the work) allows them, and an index of the open ones.
+//! Stores what disputes need besides the task's own record: whether the task's provider allows
+//! them, and an index of the open ones.
 //!
 //! The index is a tag in `task_tags`, which a task has only while its dispute is open.
 

@@ -1,7 +1,5 @@
-//! Locks and reads jobs. A job is a task or a realtime message, together with its queue entry in
-//! the table `work`. A lane is one queue, and `work.turn` is the position in it. A direct task is
-//! addressed to one agent (its provider) and has no queue entry. A root task is a task without a
-//! parent.
+//! Locks and reads jobs. A job's queue entry is in the table `work`, and `work.turn` is its
+//! position in the lane. A direct task has no queue entry.
 //!
 //! When jobs are requested by id, the transaction waits for their locks. To avoid deadlocks, it
 //! locks conversations, streams, root tasks, the tasks themselves and their queue entries, in that

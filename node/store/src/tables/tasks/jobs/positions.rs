@@ -1,6 +1,5 @@
-//! Assigns positions to jobs (queued tasks) in a lane (one queue). Jobs are divided into fairness
-//! groups, usually one per client, and [`GroupPositions`] chooses positions that interleave the
-//! groups.
+//! Assigns positions to jobs in a lane. Jobs are divided into fairness groups, usually one per
+//! client, and [`GroupPositions`] chooses positions that interleave the groups.
 //!
 //! The position is stored in the column `work.turn`, and the group in `work.party`. A lane's
 //! *floor* is a position that no job in the lane is below. Queries start their search there.

@@ -7,9 +7,9 @@
 //! respects the limits. A child whose price exceeds a budget is rejected and not stored. Its parent
 //! then sleeps, as it does for any exhausted budget, and tries again later.
 //!
-//! If the provider (the agent that does the work) charges as it works, the maximum (`up_to`) is
-//! stored as the price, and `Task::charges` returns the amount charged so far. `Task::fixed_price`
-//! and `Task::refund` account for this.
+//! If the provider charges as it works, the maximum (`up_to`) is stored as the price, and
+//! `Task::charges` returns the amount charged so far. `Task::fixed_price` and `Task::refund`
+//! account for this.
 
 use muster_protocol::base::amount::Amount;
 use muster_protocol::base::error_code::ErrorCode;

@@ -1,5 +1,5 @@
-//! Reads and writes the table `work`, which has one entry for each open job (a queued task or
-//! realtime message). Some of its columns need explaining:
+//! Reads and writes the table `work`, which has one entry for each open job. Some of its columns
+//! need explaining:
 //!
 //! * `lane` identifies the queue, and `turn` is the job's position in that queue.
 //! * `party` is the fairness group, usually the client. The jobs of different groups are

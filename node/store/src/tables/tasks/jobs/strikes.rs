@@ -1,7 +1,6 @@
-//! Counts an agent's consecutive strikes. Some tasks are open to any agent, and an agent *claims*
-//! such a task by taking it to work on. The agent gets a strike if it then loses the task or gives
-//! it up. After too many strikes in a row, the agent is barred from claiming such tasks for a
-//! while.
+//! Counts an agent's consecutive strikes. Some tasks are open to any agent. An agent gets a strike
+//! if it claims such a task and then loses it or gives it up. After too many strikes in a row, the
+//! agent is barred from claiming such tasks for a while.
 
 use std::collections::BTreeMap;
 

@@ -1,7 +1,6 @@
 //! Transfers the external events of a retry chain (a task and its successive retries) to a new
-//! retry. An external event is a named message from another system, for which a task can wait. Some
-//! events must not be delivered to the new retry again. Those are *withheld*: their column
-//! `withheld_from` is set to the retry's id.
+//! retry. Some events must not be delivered to the new retry again. Those are *withheld*: their
+//! column `withheld_from` is set to the retry's id.
 
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::step_records::record::{StepKind, StepRecord, StepStatus};

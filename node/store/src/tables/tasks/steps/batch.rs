@@ -1,4 +1,4 @@
-//! Reads and writes step records for a batch (one transaction that changes many tasks).
+//! Reads and writes step records for a batch.
 //!
 //! This file also handles the table `answered_questions`. When a person answers a task's question,
 //! the task's row keeps a fingerprint (a hash) of the answer, so that a repeated answer can be

@@ -2,9 +2,8 @@
 //! the answer to a question.
 //!
 //! The outcome is not copied into the record when it arrives. A child's result is read from the
-//! child's row. An answer is read from `server_parts`, which stores the items (parts) that the
-//! server adds to a task's output stream, such as questions and answers. This avoids a second
-//! write.
+//! child's row. An answer is read from `server_parts`, which stores the parts that the server adds
+//! to a task's output stream, such as questions and answers. This avoids a second write.
 
 use std::collections::{HashMap, HashSet};
 

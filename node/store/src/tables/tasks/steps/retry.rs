@@ -1,6 +1,5 @@
-//! Copies a task's step records to its retry, in the transaction that creates the retry. A retry is
-//! a new task that continues a failed or cancelled one. The copies get the attempt number 0, which
-//! marks a record as inherited.
+//! Copies a task's step records to its retry, in the transaction that creates the retry. The copies
+//! get the attempt number 0, which marks a record as inherited.
 
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::tasks::steps::retry::InheritedRecords;
