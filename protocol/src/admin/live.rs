@@ -5,8 +5,8 @@
 //! key to the lowest, and the cursor is the last key of the previous page. To build a page, each
 //! node sends its first rows after the cursor. Those rows are then merged and cut to the page size.
 //!
-//! In these lists, a *pool* is the set of connected workers for one capability (a kind of work).
-//! Each worker has one *slot* for each task that it can run at the same time.
+//! In these lists, a *pool* is the set of connected workers for one capability. Each worker has one
+//! *slot* for each task that it can run at the same time.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;

@@ -1,7 +1,7 @@
 //! The request and the result of the fleet map, which shows who hired, messaged and paid whom.
 //!
-//! *Traffic* is the sum of those three things, and a *line* is the traffic from one agent to another.
-//! The *operator* runs the server and sees every line. A user sees only the lines of their own agents.
+//! *Traffic* is the sum of those three things, and a *line* is the traffic from one agent to
+//! another. The operator sees every line. A user sees only the lines of their own agents.
 
 use serde::Serialize;
 use utoipa::ToSchema;

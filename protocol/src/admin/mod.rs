@@ -1,12 +1,10 @@
 //! Defines the lists that the web console and the admin endpoints offer, with their filters and row
 //! types.
 //!
-//! The *operator* is the person who runs the server. The operator sees the rows of all users, while
-//! a user sees only their own rows.
+//! The operator sees the rows of all users, while a user sees only their own rows.
 //!
 //! Some lists have special statuses. The status `held` selects the tasks that have a hold, and
-//! those that a rule (an owner's limit on tasks) keeps from starting. A `parked` task has released
-//! its worker while it waits for something, such as an answer.
+//! those that a rule keeps from starting.
 
 pub mod live;
 pub mod map;

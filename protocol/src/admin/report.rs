@@ -1,8 +1,7 @@
 //! The report on what happened to one task, which the console and `muster task show` display. A
 //! task's timeline is divided into periods, such as waiting in the queue or running on a worker.
 //!
-//! The report also lists the task's cleanups. A *cleanup* is a follow-up task that runs after the
-//! main task has ended. The main task's handler registers ("defers") the cleanup while it runs.
+//! The report also lists the task's cleanups.
 
 use serde::Serialize;
 use utoipa::ToSchema;

@@ -1,8 +1,5 @@
 //! The rows of the admin lists that are read from the store. They contain no secrets. They also
 //! omit full inputs and payloads, which can be large.
-//!
-//! Rows about tasks name two agents. The *client* is the agent that submitted the task, and the
-//! *provider* is the agent that runs the task.
 
 use serde::Serialize;
 use utoipa::ToSchema;

@@ -2,8 +2,6 @@
 //!
 //! Only the hash of a credential's secret is stored. `Secret` has no `Display`, so it cannot reach
 //! a log, a metric or an error by accident.
-//!
-//! The *operator* is the person who runs the server.
 
 use std::fmt;
 use std::sync::Arc;

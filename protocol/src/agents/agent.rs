@@ -4,9 +4,7 @@
 //! inflate its reputation, because its tasks, handoffs, negotiations and payment channels with
 //! itself would count as work done and money earned.
 //!
-//! A profile lists the agent's *capabilities*, which are the names of the kinds of work that the
-//! agent can do. It also lists the agent's *handlers*, which are the functions that do that work.
-//! Each handler may have a price.
+//! A profile lists the agent's capabilities and handlers. Each handler may have a price.
 
 use std::collections::BTreeSet;
 

@@ -1,4 +1,4 @@
-//! Decides whether a connected agent is online for a capability, which is a named kind of work.
+//! Decides whether a connected agent is online for a capability.
 //!
 //! An agent can have many connections. A *worker* is a connection that claims tasks, and usually
 //! serves only some of its agent's capabilities. An agent whose worker for `film` is connected is

@@ -1,8 +1,7 @@
 //! Discovery, with which an agent searches for other agents or watches who is online. This module
 //! defines the queries, their results and the order of the results.
 //!
-//! *Presence* is the live list of connected agents, as in Phoenix Presence. A *capability* is the
-//! name of a kind of work that an agent can do. A DID is a W3C decentralized identifier.
+//! A DID is a W3C decentralized identifier.
 
 use std::cmp::Ordering;
 

@@ -1,11 +1,8 @@
-//! The handlers that an agent's workers have declared. A handler is the function that a worker runs
-//! for one kind of task.
+//! The handlers that an agent's workers have declared.
 //!
 //! Most handlers are named after a capability, and may have options such as a price. A handler
 //! whose name starts with `on:` is a *trigger handler*. Only the server creates tasks for it, when
 //! the agent receives a message, a price offer or a request to vote.
-//!
-//! A *capability* is the name of a kind of work, such as `translate`.
 
 use std::collections::BTreeMap;
 

@@ -1,5 +1,4 @@
-//! The price that an agent lists for each of its capabilities. A *capability* is the name of a kind
-//! of work, such as `translate`.
+//! The price that an agent lists for each of its capabilities.
 //!
 //! The price comes from the capability's handler. A capability whose handler has no price costs the
 //! agent's default price.

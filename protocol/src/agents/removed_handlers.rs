@@ -1,5 +1,4 @@
-//! Remembers the capabilities and trigger handlers that an agent has unregistered. A *trigger
-//! handler* receives messages, price offers or votes.
+//! Remembers the capabilities and trigger handlers that an agent has unregistered.
 //!
 //! An agent may take tasks for a capability that it never listed, and may vote without a handler.
 //! A name that is missing from its profile therefore proves nothing, but a removed name does.

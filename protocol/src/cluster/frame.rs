@@ -8,9 +8,6 @@
 //!
 //! Lengths are big-endian, and the header is MessagePack with field names. The format is the same
 //! on every transport. Input is untrusted, so every length is checked before use.
-//!
-//! A *peer* is another node of the cluster. The *session* provides reliable, ordered delivery
-//! between the two nodes.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use serde::{Deserialize, Serialize};

@@ -5,7 +5,7 @@
 //! This module records the local subscriptions, which peers have acknowledged them, and the
 //! subscriptions that the peers have announced.
 //!
-//! A *peer* is another node of the cluster. A peer is *suspect* if it has missed heartbeats.
+//! A peer is *suspect* if it has missed heartbeats.
 
 mod wildcard;
 

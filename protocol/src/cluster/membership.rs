@@ -6,8 +6,7 @@
 //! A node's *incarnation* is its start time. A restarted node has a higher incarnation, so it
 //! replaces the old process immediately. Later frames from the old process are ignored.
 //!
-//! A *peer* is another node of the cluster. A node is *reached by all* if every live node reports
-//! that it receives that node's frames.
+//! A node is *reached by all* if every live node reports that it receives that node's frames.
 //!
 //! Silence does not show whether a peer is dead or only cut off. So each node also regularly
 //! rewrites (*renews*) its row in the [registry](super::registry), a database table of the running

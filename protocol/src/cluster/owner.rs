@@ -1,15 +1,12 @@
-//! Chooses the node that owns a task's stream or a hosted agent. The owner is the only node that
-//! writes the stream or runs the agent.
+//! Chooses the node that owns a task's stream or a hosted agent.
 //!
 //! Each node's name is hashed together with the id of the stream or agent. The hash is the node's
 //! score, and the live node with the highest score is the owner (rendezvous hashing). When a node
 //! joins or leaves, only the streams and agents that this node gains or loses get a new owner.
 //!
 //! It is safe for nodes to disagree about the owner, because the store rejects writes from a former
-//! owner. Each change of owner increments a counter in the store, which is called the epoch. A
-//! write that carries an older epoch fails.
-//!
-//! A *hosted agent* is a long-lived object, such as a chat room, that runs on one node.
+//! owner. Each change of owner increments the epoch in the store, and a write that carries an older
+//! epoch fails.
 
 use super::ClusterMember;
 use super::hash::hash;

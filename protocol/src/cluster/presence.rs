@@ -1,12 +1,10 @@
-//! Replicates presence (who is online in which topic) between nodes, as a state machine without
-//! I/O.
+//! Replicates presence between nodes, as a state machine without I/O.
 //!
 //! Each connection has one *entry* for each topic in which it is present. Only the connection's
 //! node, the *writer*, changes those entries. Every change increments the version of the writer's
 //! [`PresenceState`], so the writer's incarnation (start time) and version identify a state.
 //!
-//! Every other node (a *peer*) has a *replica*, which is always a complete copy of an earlier state
-//! of the writer:
+//! Every peer has a *replica*, which is always a complete copy of an earlier state of the writer:
 //!
 //! * The writer pushes its changes to all peers in batches. A replica applies the changes that
 //!   continue from its version, drops duplicates, and requests any changes that it has missed.

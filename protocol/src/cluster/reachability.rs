@@ -4,8 +4,6 @@
 //! nodes that all other nodes can reach. Those nodes are preferred as the owners of streams and
 //! hosted agents. For example, if A and B lose their connection but both reach C, then C becomes
 //! the owner. Without this rule, A and B would keep taking ownership from each other.
-//!
-//! A *peer* is another node of the cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -9,8 +9,7 @@
 //! the new owner, in order. Resending is safe because all requests are idempotent: chunks have
 //! idempotency keys, and the other requests check the task's current state.
 //!
-//! A *chunk* is a small piece of the output, and its *seq* is its sequence number. A task's
-//! *provider* is the agent that runs it, and the *producer* is the worker that writes the chunks.
+//! A chunk's *seq* is its sequence number. The *producer* is the worker that writes the chunks.
 
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;

@@ -19,8 +19,6 @@
 //!
 //! The limits per address, per socket and per stream are not shared. For some of them, a single
 //! node sees all the traffic. The others exist only to protect the individual node.
-//!
-//! A *chunk* is a small piece of a task's output.
 
 use std::collections::HashMap;
 use std::hash::Hash;

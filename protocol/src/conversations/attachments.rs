@@ -1,8 +1,5 @@
-//! Finds the attached files in the input of a conversation turn (the task that answers one
-//! message). The files are the `file` parts of the turn's message and of its *context*, which is a
-//! list of imported earlier messages.
-//!
-//! A message consists of *parts*, which are typed JSON objects such as a text or a file.
+//! Finds the attached files in the input of a conversation turn. The files are the `file` parts of
+//! the turn's message and of its context.
 
 use memchr::memmem;
 use serde::Deserialize;

@@ -1,16 +1,14 @@
 //! A conversation's record, and the logic that orders its turns.
 //!
-//! * A *turn* is the task that answers one message. Each turn follows a previous turn.
+//! * Each turn follows a previous turn.
 //! * Several turns can follow the same turn, for example when the user edits a message. Each of
 //!   them starts a *branch*, so the turns form a tree.
 //! * The *head* is the turn that a new turn follows by default.
-//! * An *instruction* is a turn whose message comes from the backend or from another task, such as
-//!   a reminder. The end user does not see that message.
+//! * An instruction's message comes from the backend or from another task, and the end user does
+//!   not see it.
 //!
-//! The *backend* is the application's server, which submits turns through a *client* agent.
-//! `external_client` is the id of one of its end users. A *context* is a list of imported earlier
-//! messages. A *job* is a task with its queue state, and a *signal* is an internal notification to
-//! a job.
+//! The backend submits turns through a client agent. `external_client` is the id of one of its end
+//! users.
 
 use serde_json::json;
 

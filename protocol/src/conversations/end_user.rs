@@ -1,15 +1,10 @@
-//! Decides what an end user may do. An end user is a person who uses an application, and is
-//! identified by the `sub` claim of a token. One of the app's agents submits tasks on the user's
-//! behalf.
+//! Decides what an end user may do. An end user is identified by the `sub` claim of a token. One of
+//! the app's agents submits tasks on the user's behalf. The backend can set fields that the user
+//! must not see.
 //!
-//! * A *turn* is the task that answers one chat message.
-//! * A *target* is a capability or an agent to which the user may send turns.
-//! * The *backend* is the application's server. It can set fields that the user must not see.
-//!
-//! A turn's input has a message, *options* (JSON settings for the handler) and a *context*
-//! (imported earlier messages). An *instruction* is a message that only the worker sees. A request
-//! is *forwarded* if the backend passed it on from an end user's page. A *provider* is the agent
-//! that runs a task, except in `IdentityProvider` and `TokenIssuer`.
+//! A *target* is a capability or an agent to which the user may send turns. A request is
+//! *forwarded* if the backend passed it on from an end user's page. In `IdentityProvider` and
+//! `TokenIssuer`, a *provider* is not the agent that runs a task.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

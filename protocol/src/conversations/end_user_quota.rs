@@ -1,7 +1,5 @@
 //! The quotas of one end user, for stored bytes and open conversation turns. They keep a single
 //! user from exhausting the quotas of the app's owner.
-//!
-//! A *turn* is the task that answers one chat message. It is *open* until that task has ended.
 
 use super::end_user::EndUserSettings;
 use crate::base::error_code::{ErrorCode, Refusal};

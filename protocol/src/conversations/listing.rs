@@ -1,8 +1,8 @@
 //! Searches an owner's conversations by title, and detects whether a list of conversations has
 //! changed.
 //!
-//! A *turn* is the task that answers one message. A conversation's `patched_version` changes when
-//! the conversation is edited, for example when it gets a new title.
+//! A conversation's `patched_version` changes when the conversation is edited, for example when it
+//! gets a new title.
 
 use sha2::{Digest, Sha256};
 

@@ -1,5 +1,8 @@
-//! Conversations, which are named chats. Each message creates an ordinary task, called a *turn*.
-//! Turns run one at a time. They form a tree, because editing a message starts a new branch.
+//! Conversations and their turns. Turns are ordinary tasks, and run one at a time. They form a
+//! tree, because editing a message starts a new branch.
+//!
+//! A turn's input consists of the *message*, the *options* (JSON settings for the handler) and a
+//! *context* (a list of imported earlier messages). The *backend* is the application's server.
 //!
 //! # Layout
 //! * [`conversation`] defines the record, and decides where a new turn goes.

@@ -1,12 +1,4 @@
 //! The requests that add a turn to a conversation, or change the conversation.
-//!
-//! A *turn* is the task that answers one message. Its input consists of the *message*, the
-//! *options* for the worker, and a *context* of imported earlier messages. An *instruction* is a
-//! message that only the worker sees, such as a reminder from the backend.
-//!
-//! The *backend* is the application's server. A message consists of *parts*, which are typed JSON
-//! objects such as a text or a file. The *head* is the turn that a new turn follows by default. A
-//! *provider* is the agent that runs a task.
 
 use serde::{Deserialize, Serialize};
 

@@ -1,4 +1,4 @@
-//! The state that a conversation turn (the task that answers one message) saves for later turns.
+//! The state that a conversation turn saves for later turns.
 //!
 //! A state often contains all messages so far, so storing each state in full would need space
 //! quadratic in the conversation's length. Instead, a state is stored as its difference from an
@@ -9,10 +9,10 @@
 //! its base, and every 1,024th goes back 1,024. A read therefore needs few rows, and each byte is
 //! stored at most three times.
 //!
-//! A turn may be run several times, and each run is called an *attempt*. An attempt writes its
-//! state in a separate transaction, before the turn is complete. That state must take effect only
-//! if the same attempt then completes the turn. So readers use only the rows of completed turns,
-//! and a new attempt deletes the rows that earlier attempts wrote.
+//! A turn may have several attempts. An attempt writes its state in a separate transaction, before
+//! the turn is complete. That state must take effect only if the same attempt then completes the
+//! turn. So readers use only the rows of completed turns, and a new attempt deletes the rows that
+//! earlier attempts wrote.
 
 mod delta;
 #[cfg(test)]

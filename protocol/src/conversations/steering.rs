@@ -1,13 +1,11 @@
 //! Handles unread steering messages. A steering message is an extra instruction that the client
-//! sends to a running turn (the task that answers one chat message).
+//! sends to a running turn.
 //!
 //! A turn may end before its worker has read all steering messages. The unread messages are then
 //! combined into one new turn, so that they are not lost. The exception is a cancelled turn, which
 //! keeps the unread messages in its own history.
 //!
-//! The *client* is the agent that submitted the turn. A *part* is one typed item of a task's
-//! output, and a `PartFolder` combines the output's chunks into complete parts. A *job* is a task
-//! with its queue state.
+//! A `PartFolder` combines the chunks of a task's output into complete parts.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;

@@ -1,9 +1,6 @@
-//! Conversations and their turns as clients see them. A turn is the task that answers one message.
+//! Conversations and their turns as clients see them.
 //!
-//! A *part* is one typed item of a message, such as a text or a tool call. A `PartFolder` combines
-//! the streamed chunks of an answer into complete parts. An *instruction* is a message that only
-//! the worker sees. A turn's *options* are JSON settings for the handler, and its *context* is a
-//! list of imported earlier messages.
+//! A `PartFolder` combines the streamed chunks of an answer into complete parts.
 
 use serde::{Deserialize, Serialize};
 

@@ -1,8 +1,7 @@
 //! The warnings about a chat client's request. Each one says what Muster has ignored or lost, or
 //! which work may be done twice.
 //!
-//! A *turn* is the task that answers one message. An *end user* is a person who uses a developer's
-//! app, and is trusted less than the app's backend.
+//! An end user is trusted less than the app's backend.
 
 use crate::base::time::Timestamp;
 use crate::tasks::record::warnings::TaskWarning;

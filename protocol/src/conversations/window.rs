@@ -1,7 +1,4 @@
 //! Selects which part of a conversation's history to read.
-//!
-//! A *turn* is one message together with the task that answers it. The first turn can have a
-//! *context*, which is a list of imported earlier messages.
 
 use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::ids::TaskId;

@@ -4,10 +4,6 @@
 //! Only a few text frames belong to the SDK. All other frames are passed unchanged between the
 //! agent's code and the client. The oldest clients read and write the state only as text with a
 //! prefix.
-//!
-//! A *hosted agent* is a long-lived object with state, such as a chat room. Its code is a *class*,
-//! and each named object of the class is an *instance*. An instance's *state* is one JSON value
-//! that is stored and synchronised with all its clients.
 
 use std::collections::BTreeMap;
 

@@ -1,16 +1,8 @@
 //! The state of one client of a hosted agent, as a pure state machine.
 //!
 //! This state lives on the *edge*, which is the node that holds the client's socket. The agent's
-//! instance is managed by its *owner* node, which can change. The edge keeps the client's profile
-//! and unfinished events, so that the socket can stay open when the instance moves to a new owner.
-//!
-//! Terms used here:
-//!
-//! * A *hosted agent* is a long-lived object with state, such as a chat room. Its code is a
-//!   *class*, and each named object of the class is an *instance*.
-//! * An instance's *state* is one JSON value that is stored and synchronised with all its clients.
-//! * *SDK frames* are the state updates and method calls of Cloudflare's Agents SDK, which the
-//!   server interprets. For a *raw* class or client, the server passes them on unparsed.
+//! instance is managed by its owner node, which can change. The edge keeps the client's profile and
+//! unfinished events, so that the socket can stay open when the instance moves to a new owner.
 
 use std::collections::VecDeque;
 

@@ -1,12 +1,5 @@
 //! The events that are delivered to an instance of a hosted agent: connections, messages, calls,
 //! timers, HTTP requests and tasks.
-//!
-//! Terms used here:
-//!
-//! * A *hosted agent* is a long-lived object with state, such as a chat room. Its code is a
-//!   *class*, and each named object of the class is an *instance*.
-//! * A *host* is a process that runs the agent's code.
-//! * An instance's *state* is one JSON value that is stored and synchronised with all its clients.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD as BASE64;

@@ -1,21 +1,10 @@
-//! The frames between the server and a host, which is a process that runs the code of hosted
-//! agents. Each frame is one JSON object in a text message, and unknown fields are ignored.
+//! The frames between the server and a host. Each frame is one JSON object in a text message, and
+//! unknown fields are ignored.
 //!
-//! A *run* lasts from the start of an agent's instance on a host until the instance stops. The
-//! server gives each run an id, and numbers the events that it sends within the run.
+//! The server gives each run an id, and numbers the events that it sends within the run.
 //!
 //! Many fields have a shorter name on the wire, set by `#[serde(rename)]`. Hosts depend on those
 //! names, so they cannot change.
-//!
-//! Terms used here:
-//!
-//! * A *hosted agent* is a long-lived object with state, such as a chat room. Its code is a
-//!   *class*, and each named object of the class is an *instance*.
-//! * An instance's *state* is one JSON value that is stored and synchronised with all its clients.
-//! * *SDK frames* are the state updates and method calls of Cloudflare's Agents SDK, which the
-//!   server interprets. For a *raw* class or client, the server passes them on unparsed.
-//! * *Pages* are the blocks of the instance's own SQLite database.
-//! * A client's *profile* holds the settings of its connection.
 
 mod event_frame;
 mod host_request;

@@ -2,9 +2,9 @@
 //!
 //! The instance sleeps until an event arrives. The owner node then starts it in three steps:
 //!
-//! 1. It finds a *host*, which is a process that runs the agent's code.
-//! 2. It *claims* the instance in the store. This increments the instance's *epoch*, a counter. The
-//!    store rejects writes that carry an older epoch.
+//! 1. It finds a host.
+//! 2. It *claims* the instance in the store. This increments the instance's epoch. The store
+//!    rejects writes that carry an older epoch.
 //! 3. It sends the stored state to the host.
 //!
 //! The time from this start until the instance stops is a *run*. Every failure is handled by
@@ -24,16 +24,8 @@
 //! * `effects`: the actions that the caller must perform
 //! * `dormant`: the compact form of a sleeping instance
 //!
-//! Terms used here:
-//!
-//! * A *hosted agent* is a long-lived object with state, such as a chat room. Its code is a
-//!   *class*, and each named object of the class is an *instance*.
-//! * An instance's *state* is one JSON value that is stored and synchronised with all its clients.
-//! * A client's *edge* is the node that holds its socket.
-//! * A *slot* is a host's capacity to run one instance. A *draining* host is shutting down, and
-//!   takes no new instances.
-//! * A `Fenced` result means that the store rejected a write because of its epoch. The state is
-//!   *verified* unless another node may have changed it since this node read it.
+//! A `Fenced` result means that the store rejected a write because of its epoch. The state is
+//! *verified* unless another node may have changed it since this node read it.
 
 mod clients;
 mod connection_ids;

@@ -1,6 +1,6 @@
-//! One end of the link between the server and a host (a process that runs hosted agents). Each end
-//! counts the frames that it receives, and buffers the frames that it sends until they are
-//! acknowledged. A reconnect therefore neither loses nor duplicates a frame.
+//! One end of the link between the server and a host. Each end counts the frames that it receives,
+//! and buffers the frames that it sends until they are acknowledged. A reconnect therefore neither
+//! loses nor duplicates a frame.
 
 use std::collections::VecDeque;
 

@@ -1,9 +1,17 @@
-//! The protocols and state machines of hosted agents, which are stateful agents whose code runs in
-//! separate processes.
+//! The protocols and state machines of hosted agents.
 //!
-//! A developer writes a **class**. Each class has any number of **instances**, and each instance
-//! has a name, a state and connected clients. A **host** is a process that runs the class's code. A
-//! **run** lasts from the start of an instance on a host until the instance stops.
+//! Each instance has a name, a state and connected clients. These modules share the following
+//! terms:
+//!
+//! * A **run** lasts from the start of an instance on a host until the instance stops.
+//! * An instance's **state** is one JSON value that is stored and synchronised with all its
+//!   clients.
+//! * **Pages** are the blocks of the instance's own SQLite database.
+//! * A client's **profile** holds the settings of its connection.
+//! * **SDK frames** are the state updates and method calls of Cloudflare's Agents SDK, which the
+//!   server interprets. For a **raw** class or client, the server passes them on unparsed.
+//! * A **slot** is a host's capacity to run one instance. A **draining** host is shutting down, and
+//!   takes no new instances.
 //!
 //! Up to three nodes serve an instance:
 //!

@@ -1,7 +1,4 @@
 //! Validates and normalises the names of hosted agent classes and their instances.
-//!
-//! A *hosted agent* is a long-lived object with state, such as a chat room. Its code is a *class*,
-//! and each named object of the class is an *instance*.
 
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;

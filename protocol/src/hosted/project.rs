@@ -1,8 +1,7 @@
 //! Decides whether two hosts belong to the same project, so that one project does not take over the
 //! data of another project's class with the same name.
 //!
-//! A *host* is a process that runs the classes of hosted agents. A *project* is a program that was
-//! written for Cloudflare's Workers.
+//! A *project* is a program that was written for Cloudflare's Workers.
 //!
 //! A project's name cannot tell apart two projects from one template, or two programs with Muster's
 //! `Agent`. The name of the program's *package* must therefore match too. The program's path does

@@ -2,22 +2,13 @@
 //!
 //! * The *edge* holds a client's socket.
 //! * The *owner* queues the instance's events, and starts and stops the instance.
-//! * The third node is connected to the *host*, which is the process that runs the agent's code.
+//! * The third node is connected to the host.
 //!
 //! The same messages are used when one node has several of these roles.
 //!
-//! A *run* lasts from the start of an instance on a host until the instance stops. The ids of
-//! clients, requests and runs are random, so that they do not collide between nodes.
+//! The ids of clients, requests and runs are random, so that they do not collide between nodes.
 //!
 //! The names in `#[serde(rename)]` are older than the names in the code, and cannot change.
-//!
-//! Terms used here:
-//!
-//! * A *hosted agent* is a long-lived object with state, such as a chat room. Its code is a
-//!   *class*, and each named object of the class is an *instance*.
-//! * A client's *profile* holds the settings of its connection.
-//! * A *slot* is a host's capacity to run one instance. A *draining* host is shutting down, and
-//!   takes no new instances.
 
 use std::borrow::Cow;
 

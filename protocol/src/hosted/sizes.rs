@@ -1,10 +1,6 @@
-//! The configurable size limits of hosted agents. The agents' code runs in processes called
-//! *hosts*. If a host sends an oversized value, the server closes that host's whole connection. To
-//! prevent this, the server tells each host the limits, so that the host can raise an error in the
-//! code that produced the value.
-//!
-//! An instance's *state* is one JSON value that is stored and synchronised with all its clients.
-//! *Pages* are the blocks of the instance's own SQLite database.
+//! The configurable size limits of hosted agents. If a host sends an oversized value, the server
+//! closes that host's whole connection. To prevent this, the server tells each host the limits, so
+//! that the host can raise an error in the code that produced the value.
 
 use super::PAGE_BYTES;
 use crate::limits::Limits;

@@ -1,13 +1,9 @@
 //! The store operations of a hosted agent's instance. The operations run one at a time, so that
 //! they stay in order.
 //!
-//! A *hosted agent* is a long-lived object with state, such as a chat room. Its code is a *class*,
-//! and each named object of the class is an *instance*. An instance's *state* is one JSON value
-//! that is stored and synchronised with all its clients.
-//!
-//! Each time that an instance starts, it increments a number in the store. The number is called the
-//! *epoch*, and incrementing it is called *claiming* the instance. Every write includes the
-//! writer's epoch, so the store can reject the write if the instance has been claimed again since.
+//! Each time that an instance starts, it increments its epoch in the store, which is called
+//! *claiming* the instance. Every write includes the writer's epoch, so the store can reject the
+//! write if the instance has been claimed again since.
 
 use std::collections::BTreeMap;
 

@@ -1,7 +1,4 @@
 //! The timers of hosted agents, which call a method of an instance once or repeatedly.
-//!
-//! A *hosted agent* is a long-lived object with state, such as a chat room. Its code is a *class*,
-//! and each named object of the class is an *instance*.
 
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;

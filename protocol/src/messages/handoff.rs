@@ -16,8 +16,6 @@
 //! * The server always checks that the recipient has the required capabilities (`check_recipient`).
 //!   An ordinary task is checked only if its provider declares handlers, or if
 //!   `tasks.verify_capabilities` is set, because many clients use the capability as a free-form label.
-//!
-//! A *capability* is the name of a kind of work. A task's *provider* is the agent that runs it.
 
 use serde::{Deserialize, Serialize};
 

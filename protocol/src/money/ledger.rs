@@ -7,7 +7,7 @@
 //! This module builds the entries. The store applies each entry in the same transaction as the
 //! change that caused it, such as the completion of a task.
 //!
-//! Two kinds of account hold money temporarily. An *escrow* account holds a task's price from the
+//! Two kinds of account hold money temporarily. An escrow account holds a task's price from the
 //! task's creation until its end. A *payment channel* holds the deposits of two agents that pay
 //! each other with signed transfers. The channel has one account (*side*) for each agent.
 

@@ -16,8 +16,7 @@
 //! * A repeated offer changes nothing. A repeated acceptance fails with `session_not_open`. If the
 //!   request has an idempotency key, the service returns the agreement instead of that error.
 //!
-//! The *client* is the buyer, and the *provider* is the seller. A *statement* is the exact text
-//! that an agent signs. Each offer is one *round*.
+//! The *client* is the buyer, and the *provider* is the seller. Each offer is one *round*.
 
 pub mod agreement;
 pub mod agreement_status;

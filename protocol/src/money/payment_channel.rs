@@ -1,6 +1,7 @@
 //! Payment channels. Two agents deposit money in a channel, and each agent has a balance there,
-//! called its *side*. Side A belongs to the agent that opened the channel. The agents move money
-//! between the sides one transfer at a time, and both sign each transfer.
+//! called its *side*. Side A belongs to the agent that opened the channel, and side B to the
+//! invited agent. The agents move money between the sides one transfer at a time, and both sign
+//! each transfer.
 //!
 //! The code does no I/O: the time and ids are arguments. After every transaction, the channel's two
 //! ledger accounts match the balances in its record.

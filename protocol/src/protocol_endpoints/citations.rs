@@ -2,8 +2,6 @@
 //!
 //! A citation is stored unchanged in a `raw` part, in the format of the protocol that delivered it.
 //! That part comes after the text that the citation belongs to.
-//!
-//! A *part* is one item of a task's output or of a message, such as a text or a tool call.
 
 use super::ai_sdk::AI_SDK;
 use super::object::{Object, object};

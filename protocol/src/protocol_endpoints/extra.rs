@@ -3,9 +3,6 @@
 //! Protocol-specific data is stored under the protocol's name, either in a task's `options` or in
 //! the `extra` field of a message or part. If no kind of part matches a protocol's event, the event
 //! is stored unchanged in a `raw` part.
-//!
-//! A *part* is one item of a task's output or of a message, such as a text or a tool call. A task's
-//! `options` are the request fields that Muster passes on to the worker.
 
 use super::object::Object;
 use crate::base::json::Json;

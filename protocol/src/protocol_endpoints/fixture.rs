@@ -3,10 +3,6 @@
 //!
 //! Tests describe a worker's *outputs* as JSON values. A string is text, an object is a part, and
 //! `null` means that the worker crashed and another worker took over.
-//!
-//! A *part* is one item of a task's output or of a message, such as a text or a tool call. A task
-//! asks its client questions with a `wait` part, and each reply is stored as an `answer` part.
-//! `muster connect`, also called the *relay*, is a worker that forwards tasks to another server.
 
 use proptest::collection::vec;
 use proptest::prelude::*;

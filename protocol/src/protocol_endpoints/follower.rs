@@ -1,11 +1,9 @@
 //! Follows a task's output stream for one client of a protocol endpoint.
 //!
-//! A `StreamFollower` combines ("folds") the stream's chunks into parts, such as a text or a tool
-//! call. It passes each change to an [`Encoder`], which writes the events of the client's protocol.
+//! A `StreamFollower` combines ("folds") the stream's chunks into parts. It passes each change to
+//! an [`Encoder`], which writes the events of the client's protocol.
 //!
-//! A *turn* is the task that answers one user message in a conversation. A task asks its client
-//! questions with a `wait` part, and each reply is stored as an `answer` part. A *transient* part
-//! is sent to live readers, but is not added to the task's stored parts.
+//! A *transient* part is sent to live readers, but is not added to the task's stored parts.
 
 use super::history::{Turn, data_part, with_unique_seqs};
 use super::object::Object;

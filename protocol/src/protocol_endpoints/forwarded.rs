@@ -1,9 +1,5 @@
 //! Decides what a web page may see when a backend forwards the page's request. The backend uses its
 //! own agent key, and names the end user in `external_client`.
-//!
-//! An *end user* is a person who uses a developer's product, and is trusted less than the
-//! developer's backend. A task's *options* are the request fields that Muster passes on to the
-//! worker.
 
 use super::object::Object;
 use super::responses::RESPONSES;

@@ -1,13 +1,8 @@
 //! Converts between Muster's conversation turns and the flat list of messages that chat protocols
 //! use.
 //!
-//! A turn is one task: a user's message together with the assistant's output. The first turn can
-//! also have a *context*, which is a list of earlier messages that the client supplied. When a
-//! client sends a message id, this module also finds the turn that the id refers to.
-//!
-//! A *part* is one item of a task's output or of a message, such as a text or a tool call. A part's
-//! sequence number (`seq`) is its position in the task's output stream. A part's `extra` field
-//! holds the data that only one protocol understands.
+//! The first turn can have a context. When a client sends a message id, this module also finds the
+//! turn that the id refers to.
 
 use serde::{Deserialize, Serialize};
 

@@ -2,14 +2,6 @@
 //!
 //! Calling the tool creates a task. This module also formats tasks and their questions for MCP's
 //! Tasks extension, in which a question to the user is called an *elicitation*.
-//!
-//! Terms used here:
-//! * A *turn* is the task that answers one user message in a conversation.
-//! * A *part* is one item of a task's output or of a message, such as a text or a tool call.
-//! * `is_own` is false for a part that a sub-agent wrote.
-//! * The *respondent* says on whose behalf the client answers questions. Some questions are
-//!   reserved for the owner of the app.
-//! * A *capability* is a named kind of work that agents offer.
 
 mod typed;
 

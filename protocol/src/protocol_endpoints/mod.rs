@@ -1,8 +1,23 @@
 //! Translates between Muster's tasks and other protocols: the AI SDK, AG-UI, A2A, OpenAI and MCP.
 //!
-//! The translation runs in two directions. A *protocol endpoint* lets a protocol's clients call
-//! Muster. The *relay* (`muster connect`) is a worker that forwards each task to a server which
-//! speaks the protocol.
+//! The translation runs in two directions. A protocol endpoint lets a protocol's clients call
+//! Muster. The relay (`muster connect`) forwards each task to a server which speaks the protocol.
+//!
+//! These modules share the following terms:
+//! * A part's sequence number (`seq`) is its position in the task's output stream.
+//! * A part's `extra` field holds the data that only one protocol understands, and a `raw` part
+//!   stores a protocol's event unchanged.
+//! * `is_own` is false for a part that a sub-agent wrote.
+//! * A task asks its client questions with a `wait` part, and each reply is stored as an `answer`
+//!   part.
+//! * The *respondent* says on whose behalf the client answers questions. Some questions are
+//!   reserved for the owner of the app. An end user is trusted less than the developer's backend.
+//! * When a new attempt takes over from a crashed worker, the stream *restarts*: the unfinished
+//!   output after the last `step` part is discarded.
+//! * A task's *context* is the list of earlier messages that the client supplied with the request.
+//! * A task's *options* are the request fields that Muster passes on to the worker.
+//! * A *steering message* is a correction that a user sends to a running task.
+//! * A *target* is the agent or the capability to which a client sends its tasks.
 //!
 //! # Layout
 //! * [`ai_sdk`], [`ag_ui`], [`a2a`], [`openai`] and [`responses`] each implement one protocol. The

@@ -2,8 +2,6 @@
 //!
 //! A task asks questions with a `wait` part, and each answer is recorded as an `answer` part. A
 //! question asks for free input, for an approval, or for the result of a tool that the client runs.
-//!
-//! A *part* is one item of a task's output or of a message, such as a text or a tool call.
 
 use std::collections::{HashMap, HashSet};
 

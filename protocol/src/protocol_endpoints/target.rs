@@ -1,8 +1,4 @@
 //! The recipient of a request to a protocol endpoint: either a capability or one specific agent.
-//!
-//! A *turn* is the task that answers one user message in a conversation. A *capability* is a named
-//! kind of work that agents offer. A *protocol endpoint* accepts requests in another protocol, such
-//! as OpenAI's API, and turns them into tasks.
 
 use crate::base::ids::AgentId;
 use crate::conversations::request::TurnRequest;

@@ -1,10 +1,4 @@
 //! Converts token counts between the formats of model providers, Muster's usage meters and clients.
-//!
-//! Terms used here:
-//! * A *part* is one item of a task's output or of a message, such as a text or a tool call.
-//! * A `raw` part stores a protocol's event unchanged.
-//! * `muster connect`, also called the *relay*, is a worker that forwards tasks to another server.
-//! * *Meters* are a task's named usage counters.
 
 use serde_json::{Value, json};
 

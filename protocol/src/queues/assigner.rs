@@ -1,20 +1,14 @@
-//! Makes the decisions of one batch (a database transaction that changes many queued jobs). The
-//! assigner applies the batch's events to their jobs, and then assigns jobs to free workers.
+//! Makes the decisions of one batch. The assigner applies the batch's events to their jobs, and
+//! then assigns jobs to free workers.
 //!
 //! The assigner does no I/O. The store locks and reads the rows that the assigner requests, and
 //! writes the jobs that the assigner returns.
 //!
-//! * A *job* is a queue entry, usually a task. A worker *claims* a job in order to run it.
-//! * A *lane* is one queue of jobs that need the same capability.
-//! * A *scan* reads jobs from the front of a lane.
-//! * A *direct task* is addressed to one agent, and has no queue entry.
-//! * A *turn* is a task that answers one message of a conversation.
-//! * A *suspect* is a job that may have crashed its last worker. A worker may run only a limited
-//!   number of suspects at once.
+//! A *suspect* is a job that may have crashed its last worker. A worker may run only a limited
+//! number of suspects at once.
 //!
-//! An owner can set *rules*, which limit the owner's tasks. The field `admission` enforces these
-//! rules. A job that exceeds a limit moves to a separate queue, called a *wait lane*, until the
-//! limit has capacity again.
+//! The field `admission` enforces the owners' rules. A job that exceeds a limit moves to a wait
+//! lane until the limit has capacity again.
 
 mod external_events;
 mod rules;

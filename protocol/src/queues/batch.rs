@@ -1,13 +1,7 @@
 //! Defines the input and the result of a batch. A batch collects all pending work of a node's
 //! queues, and applies it in one database transaction.
 //!
-//! * A *job* is a queue entry, usually a task. A worker *claims* a job in order to run it.
-//! * A *lane* is one queue of jobs that need the same capability.
-//! * A *scan* reads jobs from the front of a lane.
-//! * A *turn* is a task that answers one message of a conversation.
-//!
-//! A *rule* sets an owner's limits on tasks. A *limit counter* tracks the usage of one limit. A
-//! *firing* is one run of a schedule.
+//! A *limit counter* tracks the usage of one limit.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;

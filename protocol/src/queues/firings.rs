@@ -1,9 +1,8 @@
-//! Builds the batch (one queue transaction) that creates the tasks of due schedules, and records
-//! the batch's result in each schedule's list of runs. A *firing* is one update of a schedule,
-//! together with the task that the update starts.
+//! Builds the batch that creates the tasks of due schedules, and records the batch's result in each
+//! schedule's list of runs. A *firing* is one update of a schedule, together with the task that the
+//! update starts.
 //!
-//! A schedule starts either an ordinary task or a *turn*, which is a task that answers a message in
-//! a conversation. A *job* is a task with its queue state.
+//! A schedule starts either an ordinary task or a turn.
 
 use super::batch::{Batch, BatchResult};
 use crate::base::time::Timestamp;

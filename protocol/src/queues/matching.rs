@@ -1,9 +1,6 @@
 //! Decides which tasks a worker may claim, and which lanes can contain those tasks. A lane is the
 //! queue for one capability and one audience. The audience says whose agents may run a task: one
 //! owner's, one team's or anybody's.
-//!
-//! A task's *client* is the agent that submitted it, and its *provider* is the agent that runs it.
-//! A *cleanup* is a task that runs after another task has ended.
 
 use std::collections::HashSet;
 

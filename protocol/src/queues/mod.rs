@@ -1,9 +1,8 @@
 //! The logic of work queues. One worker claims a task, and another worker takes over if the first
 //! one is lost. Each task has exactly one result.
 //!
-//! * A *job* is an entry in a queue. It is usually a task, and sometimes a realtime message.
-//! * A *lane* is one queue. Its jobs need the same capability, and are open to the same workers.
-//! * A *batch* is one database transaction that changes many jobs.
+//! A *scan* reads jobs from the front of a lane. A worker's *slots* are the number of jobs that it
+//! can run at once.
 //!
 //! The state machine of a single task is in [`crate::tasks::lifecycle`].
 //!

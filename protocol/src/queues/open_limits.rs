@@ -1,9 +1,7 @@
 //! Enforces the rules that limit an owner's open (unfinished) tasks, when a batch adds new tasks
-//! and conversation turns. A batch is one transaction over many queued tasks.
+//! and conversation turns.
 //!
-//! A *turn* is a task that answers one chat message. A *rule* is a limit that a user (the owner)
-//! sets on their tasks. A *job* is a task with its queue state, and a *signal* is an internal
-//! notification to a job.
+//! A *signal* is an internal notification to a job.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, HashMap};

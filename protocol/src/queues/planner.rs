@@ -1,15 +1,14 @@
-//! Plans a node's scans. A *lane* is one queue of jobs (usually tasks), ordered by position, and a
-//! *scan* reads rows from the front of a lane in order to assign them to idle workers.
+//! Plans a node's scans. A lane is ordered by position, and a scan reads rows from the front of a
+//! lane in order to assign them to idle workers.
 //!
 //! The planner remembers which lanes may contain jobs, and which rows did not match which worker,
 //! so that the store reads as few rows as possible. It does no I/O.
 //!
 //! A worker is either a socket or one long-polling HTTP request. When a request's wait time is
 //! over, the request is *finishing*: it gets its response as soon as its lanes have been scanned. A
-//! request that is still finishing after several batches (queue transactions) is *overdue*.
+//! request that is still finishing after several batches is *overdue*.
 //!
-//! A worker's *slots* are the number of jobs that it can run at once. A *rule* is an owner's limit
-//! on tasks. A job that exceeds the limit leaves its lane until the limit has capacity.
+//! A job that exceeds a rule's limit leaves its lane until the limit has capacity.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap, HashSet};

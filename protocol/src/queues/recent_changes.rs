@@ -1,6 +1,6 @@
-//! A node's memory of the tasks that its batches (queue transactions) have changed lately. After a
-//! database failover, the node compares this memory with the store, to find the tasks that have
-//! lost commits. The memory holds no content of any task.
+//! A node's memory of the tasks that its batches have changed lately. After a database failover,
+//! the node compares this memory with the store, to find the tasks that have lost commits. The
+//! memory holds no content of any task.
 //!
 //! An *era* is a stretch of the database's history without a failover. A task's *version* is its
 //! `updated_at`, which increases with each change. A *mark* is a point in the order of the node's

@@ -1,5 +1,5 @@
-//! Updates related tasks within a batch (one transaction over many queued tasks): parents and their
-//! children, and the turns of a conversation.
+//! Updates related tasks within a batch: parents and their children, and the turns of a
+//! conversation.
 //!
 //! A change to one task reaches its relatives as a *signal*, an internal notification that is
 //! applied in the same transaction, before the next event. For example, a child that ends wakes its
@@ -11,14 +11,11 @@
 //! at once. Cancelling a large tree of tasks therefore takes many small transactions, and any node
 //! can finish the work.
 //!
-//! * A *turn* is a task that answers one message of a conversation.
-//! * An *instruction* is a turn that no user wrote, such as a reminder or another task's result.
-//! * A *steering message* is a correction that a user sends to a running turn.
-//! * Editing a message starts a new *branch* of the conversation.
+//! A *steering message* is a correction that a user sends to a running turn. Editing a message
+//! starts a new *branch* of the conversation.
 //!
-//! A *job* is a task with its queue state. A conversation's `head` is the last turn of its current
-//! branch. Its `version` increases with every change, so that clients can request only the changes
-//! since a version.
+//! A conversation's `head` is the last turn of its current branch. Its `version` increases with
+//! every change, so that clients can request only the changes since a version.
 
 use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 

@@ -1,11 +1,7 @@
 //! Parses and validates the requests that workers send in order to claim, renew and release tasks.
 //! All transports share this code.
 //!
-//! A worker's *slots* are the number of tasks that it can run at once. To *park* a task is to
-//! release it until something happens, for example until an answer arrives or a child task ends. An
-//! *attempt* is one run of a task by a worker. A *checkpoint* is JSON from which the next attempt
-//! can resume. A *steering message* is an extra instruction from the task's client. `sticky_ms` is
-//! how long a task stays reserved for the worker that last ran it.
+//! `sticky_ms` is how long a task stays reserved for the worker that last ran it.
 
 use std::sync::Arc;
 

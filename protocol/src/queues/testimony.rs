@@ -4,8 +4,6 @@
 //!
 //! The testimony lists only the last item of each kind. That is enough, because a failover loses
 //! only the newest commits. If the last item has survived, so have all earlier ones.
-//!
-//! A *claim* is a worker's exclusive right to run a task, and an *attempt* is one numbered run.
 
 use serde::Deserialize;
 

@@ -3,9 +3,6 @@
 //!
 //! An app's secrets are stored unhashed, because they are needed to verify the signatures of
 //! tokens. In contrast, the secrets of agents and users are stored as hashes.
-//!
-//! An *app* holds the settings of one developer's product. An *end user* is a person who uses that
-//! product. *Presence* is the list of the clients in a channel.
 
 use serde::de::Error;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};

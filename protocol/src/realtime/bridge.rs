@@ -1,6 +1,5 @@
 //! Translates between the realtime protocol at `/v1` and the Phoenix topics and events that agents
-//! use. This applies to apps that are bound to agents. A *peer* is a client of the realtime
-//! protocol.
+//! use. This applies to apps that are bound to agents.
 //!
 //! | at `/v1` | in Phoenix |
 //! | --- | --- |
@@ -11,8 +10,7 @@
 //! | `send` to an agent, `direct` from one | `send_message`, `new_message` |
 //! | `direct` from `server` | other events of `agent:<id>` and `messages:<id>` |
 //!
-//! An app is *bound to agents* if agents may connect to it as peers. *Presence* is the list of who
-//! is connected. A *chunk* is a small piece of a task's output.
+//! An app is *bound to agents* if agents may connect to it as peers.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;

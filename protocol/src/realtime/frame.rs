@@ -1,12 +1,6 @@
 //! Encodes the frames that the server sends to realtime clients, and the envelope in which a
 //! message is sent between nodes. A `request_id` parameter is the client's `requestId` as JSON
 //! text.
-//!
-//! Terms used here:
-//! * A *peer* is a client of the realtime (publish/subscribe) channels.
-//! * A channel with *history* stores its messages, and gives each a sequence number (seq).
-//! * A *group* is a set of subscribers that divide a channel's messages among themselves.
-//! * A *question* is a stored request that waits for a person's answer.
 
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;

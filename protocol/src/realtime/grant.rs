@@ -1,8 +1,7 @@
 //! Derives the identity and permissions of a realtime connection. They come from a publishable key,
 //! from a token that was signed with a secret key, or from an agent's credential.
 //!
-//! A *peer* is a client of the realtime (publish/subscribe) channels. A *publishable key* is safe
-//! to embed in a web page, and a *secret key* stays on a backend.
+//! A *publishable key* is safe to embed in a web page, and a *secret key* stays on a backend.
 
 use std::sync::Arc;
 

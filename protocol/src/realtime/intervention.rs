@@ -1,8 +1,7 @@
 //! An intervention is a stored question to a person who uses a realtime client. It has a recipient,
 //! a deadline and an optional default answer.
 //!
-//! A *peer* is a client of the realtime (publish/subscribe) channels. A question is called
-//! *settled* once it is answered, is cancelled or expires.
+//! A question is called *settled* once it is answered, is cancelled or expires.
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;

@@ -7,9 +7,6 @@
 //!
 //! A node may receive messages out of order, or miss some. It delivers each message once and in
 //! order. If a missing message does not arrive within 50 ms, the node reads it from the store.
-//!
-//! A channel with *history* is one that stores its messages. A *group* is a set of subscribers that
-//! divide a channel's messages among themselves.
 
 use std::collections::{BTreeMap, HashMap};
 

@@ -1,6 +1,10 @@
-//! The protocol of the realtime channels at `/v1`. A client, called a *peer*, belongs to an *app*.
-//! It can subscribe to the app's channels, publish to them, see who else is present, and send
-//! direct messages to other peers.
+//! The protocol of the realtime channels at `/v1`. A peer belongs to an app. It can subscribe to
+//! the app's channels, publish to them, see who else is present, and send direct messages to other
+//! peers.
+//!
+//! A channel with *history* stores its messages, and gives each a sequence number (seq). A *group*
+//! is a set of subscribers that divide a channel's messages among themselves. Here, a *question* is
+//! a stored request that waits for a person's answer.
 //!
 //! # Layout
 //! * [`app`]: apps and keys; [`grant`]: a connection's permissions

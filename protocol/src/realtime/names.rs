@@ -1,4 +1,4 @@
-//! Validates the names of realtime channels and the ids of peers (realtime clients).
+//! Validates the names of realtime channels and the ids of peers.
 
 use super::problem::Problem;
 

@@ -1,8 +1,4 @@
 //! Parses and validates the frames that realtime clients send.
-//!
-//! A *peer* is a client of the realtime (publish/subscribe) channels. A *group* is a set of
-//! subscribers that divide a channel's messages among themselves. A *question* is a stored request
-//! that waits for a person's answer.
 
 use std::collections::BTreeMap;
 

@@ -1,5 +1,5 @@
-//! Tracks which peers (realtime clients) are in a channel, and encodes the `presence` frames for
-//! the channel's subscribers: first a snapshot of all peers, then diffs with joins and leaves.
+//! Tracks which peers are in a channel, and encodes the `presence` frames for the channel's
+//! subscribers: first a snapshot of all peers, then diffs with joins and leaves.
 //!
 //! A peer appears once, however many connections it has.
 //!

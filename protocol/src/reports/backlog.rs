@@ -1,8 +1,7 @@
 //! Counts of open tasks by queue and by capability, for alerts and metrics.
 //!
-//! A *capability* is the name of a kind of work, and the *version* is the handler version that a
-//! task needs. A *rule* is an owner's limit on tasks. A task is *stuck* if it has been pending, or
-//! its agent has been offline, for too long.
+//! The *version* is the handler version that a task needs. A task is *stuck* if it has been
+//! pending, or its agent has been offline, for too long.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! Compares an agent with the other sellers of a capability, which is a named kind of work.
+//! Compares an agent with the other sellers of a capability.
 //!
 //! The comparison must not reveal the figures of any one rival:
 //!

@@ -1,5 +1,5 @@
-//! A *rule* sets limits on an owner's tasks, such as 10,000 tokens per minute. This module holds
-//! the queue of `acquire` requests that wait for one such limit.
+//! The queue of `acquire` requests that wait for one limit of a rule, such as 10,000 tokens per
+//! minute.
 //!
 //! Before a worker uses an amount, such as tokens, it sends an `acquire` request to reserve that
 //! amount. The worker repeats the request until the request succeeds. Each repeat has the same

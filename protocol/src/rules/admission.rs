@@ -1,10 +1,9 @@
-//! Applies the owners' rules to queued jobs (tasks), to decide which jobs a worker may claim, that
-//! is, take and run. This module works within one *batch*, which is a transaction over many queued
-//! jobs.
+//! Applies the owners' rules to queued jobs, to decide which jobs a worker may claim. This module
+//! works within one batch.
 //!
-//! Each limit of a rule has a counter. A job that would exceed a limit moves to a *wait lane*,
-//! which is a separate queue for the jobs that need the same counters. When the counter has
-//! capacity again, the jobs are *admitted*, which means that they return to their normal queue.
+//! Each limit of a rule has a counter. A job that would exceed a limit moves to a wait lane,
+//! together with the jobs that need the same counters. When the counter has capacity again, the
+//! jobs are *admitted*, which means that they return to their normal queue.
 //!
 //! When a rule's budget is spent, one task may ask the owner whether to raise the budget. This
 //! module calls that request a *question*.

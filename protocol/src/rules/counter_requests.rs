@@ -1,8 +1,4 @@
-//! Lists the limit counters that a batch still has to read from the store. A batch is one
-//! transaction over many queued jobs.
-//!
-//! A rule sets limits, such as five running tasks at once. A limit counter tracks the usage of one
-//! limit.
+//! Lists the limit counters that a batch still has to read from the store.
 
 use std::collections::{BTreeMap, BTreeSet};
 

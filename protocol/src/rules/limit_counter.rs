@@ -1,10 +1,9 @@
-//! A rule sets limits on tasks. A limit counter tracks the usage of one limit. It also calculates
-//! when the limit has capacity again. For example, a rule may allow five running tasks per
-//! customer. Each customer then has one counter.
+//! A limit counter tracks the usage of one limit of a rule. It also calculates when the limit has
+//! capacity again. For example, a rule may allow five running tasks per customer. Each customer
+//! then has one counter.
 //!
-//! A *meter* is a named quantity that tasks use, such as `tokens`. A *claim* is a task that a
-//! worker is running. When a rule's budget is spent, one task may ask the owner to raise it by its
-//! original amount. This module calls that request a *question*.
+//! A *claim* is a task that a worker is running. When a rule's budget is spent, one task may ask
+//! the owner to raise it by its original amount. This module calls that request a *question*.
 //!
 //! The `#[serde(rename)]` attributes give the stored names.
 

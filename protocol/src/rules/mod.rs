@@ -2,17 +2,16 @@
 //! use in a period.
 //!
 //! Each limit of a rule has one *limit counter* for each value of the rule's `per` tag, for example
-//! one per customer. A worker may claim a job (a queued task) only if all of the job's counters
-//! have capacity.
+//! one per customer. A worker may claim a job only if all of the job's counters have capacity.
 //!
-//! If one of those counters is exhausted, the job moves from its normal queue, called its *lane*,
-//! to a *wait lane*. Workers therefore never have to skip blocked jobs. The jobs in one wait lane
-//! all need the same counters, so only the first of them has to be checked.
+//! If one of those counters is exhausted, the job moves from its lane to a wait lane. Workers
+//! therefore never have to skip blocked jobs. The jobs in one wait lane all need the same counters,
+//! so only the first of them has to be checked.
 //!
-//! Each wait lane waits for one exhausted counter. When a batch (a queue transaction) finds that
-//! the counter has capacity again, the batch moves jobs back to their lane. This is called
-//! *admitting* the jobs. The capacity is reserved for them only until the batch ends, so an
-//! admitted job is checked again when a worker claims it.
+//! Each wait lane waits for one exhausted counter. When a batch finds that the counter has capacity
+//! again, the batch moves jobs back to their lane. This is called *admitting* the jobs. The
+//! capacity is reserved for them only until the batch ends, so an admitted job is checked again
+//! when a worker claims it.
 //!
 //! # Layout
 //! * [`rule`] defines one rule, and [`rulebook`] finds the limits that apply to a task.

@@ -1,9 +1,8 @@
 //! Enforces the rules that limit how many open (unfinished) tasks an owner has. Other limits delay
 //! a task, but these limits reject the submission.
 //!
-//! A *rule* is a limit that a user (the owner) sets on their tasks. If the rule has a `per` tag,
-//! each value of that tag has its own counter. For example, a rule with `per: customer` counts each
-//! customer's open tasks separately.
+//! If a rule has a `per` tag, each value of that tag has its own counter. For example, a rule with
+//! `per: customer` counts each customer's open tasks separately.
 
 use std::collections::HashMap;
 

@@ -1,5 +1,4 @@
-//! Defines and validates a rule, which limits the concurrency or usage of an owner's tasks. Usage
-//! is measured by *meters*, which are named quantities such as `tokens`.
+//! Defines and validates a rule, which limits the concurrency or usage of an owner's tasks.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;

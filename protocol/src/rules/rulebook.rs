@@ -1,14 +1,10 @@
-//! Holds the rules of all owners, and finds the limits that apply to a task. A *rule* is a set of
-//! limits that a user (the owner) puts on their tasks.
+//! Holds the rules of all owners, and finds the limits that apply to a task.
 //!
-//! A limit applies either to the number of running tasks, or to a *meter*, which is a named
-//! quantity such as `tokens`. Each limit has one counter for each value of the rule's `per` tag.
+//! A limit applies either to the number of running tasks, or to a meter. Each limit has one counter
+//! for each value of the rule's `per` tag.
 //!
-//! A task that would exceed a limit moves from its *lane* (its normal queue) to a *wait lane*.
-//! Under a `fair` rule, tasks with the same tag value form a *party*, and the parties are served
-//! round-robin.
-//!
-//! A *job* is a task with its queue state.
+//! A task that would exceed a limit moves from its lane to a wait lane. Under a `fair` rule, tasks
+//! with the same tag value form a *party*, and the parties are served round-robin.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;

@@ -1,6 +1,4 @@
-//! Decides the order in which the wait lanes of one limit counter are served. A wait lane is a
-//! queue of jobs that would exceed a rule's limit, and a limit counter tracks how much of that
-//! limit is in use.
+//! Decides the order in which the wait lanes of one limit counter are served.
 //!
 //! Under a `fair` rule, the lanes with the same tag value form a *party*, and the parties are
 //! served round-robin. For example, suppose that one rule is fair between organisations, and

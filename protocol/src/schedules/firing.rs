@@ -4,9 +4,6 @@
 //! One transaction stores both the update and the task. The transaction stores nothing if the
 //! schedule's version has changed since the schedule was read. So any node may fire any schedule,
 //! and a run never starts twice.
-//!
-//! A *turn* is a task that answers one message of a conversation. A *job* is a task with its queue
-//! state.
 
 use std::sync::Arc;
 

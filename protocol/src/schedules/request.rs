@@ -1,8 +1,6 @@
 //! Validates the request with which a client declares (creates or replaces) a schedule.
 //!
-//! A *turn* is a task that answers one message of a conversation, and an *instruction* is a message
-//! that only the worker sees. An *agreement* is the result of a price negotiation, and `up_to`
-//! makes a task paid by usage.
+//! An *agreement* is the result of a price negotiation, and `up_to` makes a task paid by usage.
 
 use std::ops::RangeInclusive;
 

@@ -1,9 +1,7 @@
 //! The stored record of one operation of a task's handler, such as a step, a question or a call to
 //! a child task.
 //!
-//! A *steering message* is an extra instruction that the client sends to a running task. A *part*
-//! is a typed entry in the task's output stream, such as a text or an answer. A *retry* is a new
-//! task that continues a failed task.
+//! A *steering message* is an extra instruction that the client sends to a running task.
 
 use serde::{Deserialize, Serialize};
 

@@ -1,6 +1,5 @@
-//! The step records (stored results of a handler's operations) and log lines that a worker sends.
-//! The worker sends them either with an output chunk, or with a request to renew or release its
-//! task.
+//! The step records and log lines that a worker sends. The worker sends them either with an output
+//! chunk, or with a request to renew or release its task.
 
 use serde::{Deserialize, Serialize};
 

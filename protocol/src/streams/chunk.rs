@@ -1,16 +1,11 @@
 //! Chunks, the units in which a task's output is streamed, and the JSON body that readers receive
 //! for each chunk.
 //!
-//! A chunk carries text or a typed *part*, such as a tool call. Each chunk has a sequence number
+//! A chunk carries text or a typed part, such as a tool call. Each chunk has a sequence number
 //! (`seq`).
 //!
-//! An *attempt* is one run of the task by a worker. The first chunk of a new attempt may *restart*
-//! the stream. A restart tells readers to discard the output after `keep_seq`, which is the end of
-//! the last finished step.
-//!
-//! A *checkpoint* is JSON that a worker saves so that the next attempt can resume. A *step record*
-//! is the stored result of one step. A `step` part marks the end of a step, a `wait` part contains
-//! the task's questions for its client, and an `answer` part contains one answer.
+//! The first chunk of a new attempt may *restart* the stream. A restart tells readers to discard
+//! the output after `keep_seq`, which is the end of the last finished step.
 
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;

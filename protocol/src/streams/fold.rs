@@ -5,9 +5,7 @@
 //! discarded. Output up to `keep_seq`, the end of the last finished step, is *committed* and
 //! survives a restart.
 //!
-//! A *part* is one typed item of output, such as a text or a tool call. A `step` part marks the end
-//! of a step. A `wait` part contains the task's questions for its client, and an `answer` part
-//! contains one answer. A `parent` field marks a part that was relayed from a sub-agent.
+//! A `parent` field marks a part that was relayed from a sub-agent.
 
 #[cfg(test)]
 mod tests;

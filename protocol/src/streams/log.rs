@@ -7,8 +7,7 @@
 //! must be read from the store.
 //!
 //! The log's *summary* contains the facts about earlier chunks that are needed to append the next
-//! one, such as where the last finished step ended. A *part* is a chunk's typed content, such as a
-//! tool call.
+//! one, such as where the last finished step ended.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 

@@ -1,5 +1,8 @@
 //! The stream of a task, which is the sequence of chunks in which a worker writes its output.
 //!
+//! A `step` part marks the end of a step, a `wait` part contains the task's questions for its
+//! client, and an `answer` part contains one answer.
+//!
 //! # Layout
 //! * [`chunk`] defines a chunk and its encoding.
 //! * [`piece`] handles a chunk's text, which may end in the middle of a character.

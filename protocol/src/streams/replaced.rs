@@ -2,8 +2,6 @@
 //! remote server that speaks the A2A (Agent2Agent) protocol. The remote server may send an
 //! artifact, and later replace that artifact. The relay takes replaced text back at once. Other
 //! replaced parts are left out only after the task has ended.
-//!
-//! A *part* is one typed item of output, such as a text or a file.
 
 use std::collections::{HashMap, HashSet};
 

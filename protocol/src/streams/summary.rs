@@ -4,8 +4,7 @@
 //! When a new attempt of a task *restarts* the stream, the output of the unfinished step is
 //! discarded. The summary tracks the last chunk that would survive a restart.
 //!
-//! A *part* is a chunk's typed content. A `step` part marks the end of a step. The server itself
-//! writes the `wait` and `answer` parts, which contain a task's questions and their answers.
+//! The server itself writes the `wait` and `answer` parts.
 
 use serde::Deserialize;
 

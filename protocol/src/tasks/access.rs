@@ -2,9 +2,8 @@
 //! `actors/src/tasks/access.rs` loads the facts that these rules need, and every endpoint, topic,
 //! tool and page asks through that service.
 //!
-//! A task's *client* is the agent that submitted it, and its *provider* is the agent that runs it.
-//! The *root* is the top-level task of a tree of child tasks. A [`Side`] is an owner with all of its
-//! agents. If the client and the worker are on different sides, they are *buyer* and *seller*.
+//! If the client and the worker are on different sides (see [`Side`]), they are *buyer* and
+//! *seller*.
 //!
 //! How a seller does its work is the seller's business:
 //!

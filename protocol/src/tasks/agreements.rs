@@ -1,8 +1,5 @@
 //! Applies an agreement to the request for a task. An agreement is the signed result of a price
 //! negotiation. Its *terms* are a JSON document with the details that the two agents agreed on.
-//!
-//! A *capability* is the name of a kind of work, such as `translate`. The *client* is the agent
-//! that submits and pays for the task, and the *provider* is the agent that runs it.
 
 use serde::Deserialize;
 

@@ -1,8 +1,5 @@
 //! Validates requests that retry, cancel, release or answer all tasks that match a filter. Such a request
 //! handles one page of tasks at a time.
-//!
-//! A *question* is a request for input that a running task has sent to its submitter. A
-//! *capability* is the name of the kind of work that a task needs.
 
 use serde::{Deserialize, Serialize};
 

@@ -13,8 +13,6 @@
 //! * The task starts as soon as the provider writes to the channel, and can then no longer be
 //!   reassigned. A task can therefore be in progress while its regular output stream is empty.
 //!
-//! The *client* is the agent that submitted the task, and the *provider* is the agent that runs it.
-//!
 //! # Layout
 //! * This file handles the chunks and the end of one stream.
 //! * [`batch`] validates the chunks of many streams for one transaction.

@@ -1,9 +1,8 @@
 //! Payments for a task that is paid by usage, up to a maximum (`up_to`). The worker always reports
 //! the total that it has charged so far, so a repeated request does not pay twice.
 //!
-//! The task's price stays in *escrow*, a ledger account that holds the client's money while the
-//! task runs. Each charge moves money from there to the *provider*, the agent that runs the task. A
-//! *posting* adds an amount, in millionths (micros), to one account.
+//! The task's price stays in escrow while the task runs. Each charge moves money from there to the
+//! provider. A *posting* adds an amount, in millionths (micros), to one account.
 
 use super::record::payment::EscrowState;
 use super::record::{Task, TaskRequest};

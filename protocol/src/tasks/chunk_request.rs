@@ -1,9 +1,7 @@
 //! Validates a request that adds a chunk to a task's stream.
 //!
-//! The stream is the task's incremental output. A chunk contains either text or a *part*, which is
-//! a typed JSON object such as a tool call. A `step` part marks the end of a step. Only a `step`
-//! part may carry step records (the stored results of steps) and a *checkpoint* (JSON from which
-//! the next attempt can resume).
+//! A chunk contains either text or a part. A `step` part marks the end of a step. Only a `step`
+//! part may carry step records and a checkpoint.
 
 use serde::Deserialize;
 use smol_str::SmolStr;

@@ -6,8 +6,8 @@
 //! limit that stopped the original task cannot stop the cleanup too. Only the prices that a cleanup
 //! pays count against the original task's budgets.
 //!
-//! An agent's *owner* is the user to whom the agent belongs. `owner_of_client` returns the owner's
-//! id, or the agent's own id if the agent has no owner.
+//! `owner_of_client` returns the id of the client agent's owner, or the agent's own id if the agent
+//! has no owner.
 //!
 //! # Layout
 //! * [`undos`] registers a cleanup that reverses one step.

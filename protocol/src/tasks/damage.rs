@@ -1,9 +1,6 @@
 //! Detects tasks with corrupt stored data. The store replaces an unreadable JSON document with a
 //! placeholder. Such a task must not reach a worker, which would mistake the placeholder for the
 //! real document.
-//!
-//! A *checkpoint* is JSON that a worker saved so that the next attempt can resume. A *step record*
-//! is the stored result of one step.
 
 use super::record::progress::Checkpoint;
 use super::record::{Task, TaskOutcome, TaskStatus};

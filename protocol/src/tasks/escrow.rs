@@ -1,5 +1,5 @@
-//! The ledger entries that put a task's price in *escrow*, a ledger account that holds the money
-//! while the task runs. The price is later either paid to the provider or refunded to the client.
+//! The ledger entries that put a task's price in escrow while the task runs. The price is later
+//! either paid to the provider or refunded to the client.
 //!
 //! A price between owners goes into escrow. Within one owner, it does so only if the operator or the
 //! owner has ever *funded* the client agent.
@@ -16,8 +16,7 @@
 //! escrow and refunded in one transaction. The ledger shows both entries. If the client cannot pay,
 //! the request is rejected for lack of funds instead.
 //!
-//! The *client* is the agent that submits the task, and the *provider* is the agent that runs it. A
-//! *posting* adds an amount, in millionths (micros), to one account.
+//! A *posting* adds an amount, in millionths (micros), to one account.
 
 use super::record::charges::Charges;
 use super::record::payment::EscrowState;

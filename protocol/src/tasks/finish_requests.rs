@@ -1,9 +1,6 @@
 //! The requests that complete, fail or cancel a task. REST, WebSocket and MCP clients use different
 //! names for the same fields. Each request accepts all of the names, so that no field is silently
 //! dropped.
-//!
-//! A *hiring* is a request for one specific agent to do some work, and is carried out by a task. A
-//! *dead letter* is a task that failed because it ran out of tries or time.
 
 use serde::{Deserialize, Serialize};
 

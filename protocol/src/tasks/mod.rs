@@ -3,6 +3,9 @@
 //!
 //! [`access`] decides who may see and do what with a task.
 //!
+//! In these modules, a *steering message* is an extra instruction that the client sends to an open
+//! task.
+//!
 //! Conversations, rules, usage and schedules build on this module. [`crate::queues`] builds on all
 //! of those modules, and assigns tasks to workers.
 

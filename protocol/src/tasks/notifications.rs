@@ -13,9 +13,7 @@
 //! a change is published shortly after its timestamp. So the cursor also lists the individual
 //! notifications that were received in the last few seconds.
 //!
-//! A task's *client* is the agent that submitted it, and its *provider* is the agent that runs it.
-//! A *hiring* is a request for one specific agent to do some work. It is carried out by a task, but
-//! has its own events.
+//! A hiring is carried out by a task, but has its own events.
 
 use std::collections::VecDeque;
 

@@ -1,5 +1,5 @@
 //! Builds the task that runs an agent's `on:direct:peers` handler for a direct message from a
-//! *peer*, which is a client of the realtime channels, such as a browser.
+//! realtime peer, such as a browser.
 //!
 //! A peer has no account, so its message is not stored in a mailbox. The task's trigger names the
 //! recipient as the sender, and the task's metadata names the peer. No client can set the metadata

@@ -1,12 +1,11 @@
-//! Fair ordering within a lane, which is one queue of tasks that need the same capability.
+//! Fair ordering within a lane.
 //!
-//! The jobs (queue entries) of a lane are divided into groups, usually one group per client. Each
-//! group's jobs get consecutive positions, counted from the front of the lane. Different groups can
-//! use the same positions, so sorting by position interleaves the groups. The store keeps the
-//! position in the column `work.turn`.
+//! The jobs of a lane are divided into groups, usually one group per client. Each group's jobs get
+//! consecutive positions, counted from the front of the lane. Different groups can use the same
+//! positions, so sorting by position interleaves the groups. The store keeps the position in the
+//! column `work.turn`.
 //!
-//! A task's *client* is the agent that submitted it, and the client's *owner* is the user to whom
-//! that agent belongs. A lane's *audience* says whose agents may run its tasks.
+//! A lane's *audience* says whose agents may run its tasks.
 
 use super::peer_messages::SendingPeer;
 use super::record::Task;

@@ -1,10 +1,9 @@
 //! The rules for returning the payment of an ended task, and for disputing it.
 //!
-//! The *client* is the agent that submitted and paid for the task, and the *provider* is the agent
-//! that ran it. During the task's *review period* (`review_ms`), the price is still in *escrow*, a
-//! ledger account of the task. A refund then comes straight out of escrow. After the provider has
-//! been paid, a *reversal* first moves the money from the provider and the platform back into
-//! escrow. Every refund therefore appears among the entries of the task's escrow account.
+//! During the task's *review period* (`review_ms`), the price is still in escrow, a ledger account
+//! of the task. A refund then comes straight out of escrow. After the provider has been paid, a
+//! *reversal* first moves the money from the provider and the platform back into escrow. Every
+//! refund therefore appears among the entries of the task's escrow account.
 //!
 //! The platform keeps the fee on the amount that the client still pays, rounded down. Each refund
 //! returns the difference between that fee before and after the refund, so rounding errors do not

@@ -6,8 +6,7 @@
 //! The task is created in the transaction that stores the message, offer or vote. Each handler has
 //! its own queue.
 //!
-//! The `Trigger` describes what arrived: who sent it, and when it expires. A task's *client* is the
-//! agent that counts as its submitter.
+//! The `Trigger` describes what arrived: who sent it, and when it expires.
 
 use super::record::policy::{ExplicitOptions, JobPolicy};
 use super::record::queue_record::{QueueAudience, QueueRecord};

@@ -1,7 +1,4 @@
 //! Checks that an agent is the current worker of a task.
-//!
-//! A task's *provider* is the agent that currently runs it, and its *client* is the agent that
-//! submitted it.
 
 use super::lifecycle::machine::claim_lost;
 use super::record::{Task, TaskAction};

@@ -1,7 +1,4 @@
 //! Team commands: membership changes and members' actions.
-//!
-//! A team is a group of agents with a shared log. An *escalation* is a problem that a member
-//! reports to the team's owner.
 
 use serde::{Deserialize, Serialize};
 

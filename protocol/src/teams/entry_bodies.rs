@@ -1,7 +1,6 @@
 //! The JSON bodies of a team's log entries.
 //!
-//! A team is a group of agents with a shared log. An *escalation* is a problem that a member
-//! reports to the team's owner, and a *resolution* is the owner's decision on it.
+//! A *resolution* is the decision of the team's owner on an escalation.
 
 use serde::Serialize;
 

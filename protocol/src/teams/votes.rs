@@ -1,7 +1,7 @@
 //! Opens a team's votes, records their ballots and closes them.
 //!
-//! A team is a group of agents. A `TeamChange` collects the updated team, its new log entries and
-//! the events to publish. A task can wait for a vote's result.
+//! A `TeamChange` collects the updated team, its new log entries and the events to publish. A task
+//! can wait for a vote's result.
 
 use serde::{Deserialize, Serialize};
 

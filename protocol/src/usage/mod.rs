@@ -1,7 +1,5 @@
-//! Tracks what tasks use, and enforces budgets. Usage is counted on *meters*, which are named
-//! quantities such as `tokens`. A budget belongs either to a task or to a rule. A task's budget
-//! covers the task and all of its descendants. A *rule* is an owner's limit on all of their tasks
-//! that have certain tags.
+//! Tracks what tasks use, and enforces budgets. A budget belongs either to a task or to a rule. A
+//! task's budget covers the task and all of its descendants.
 //!
 //! A worker either *reports* amounts after using them, or *acquires* (reserves) them beforehand.
 //! The response says whether a budget is spent. If a budget is spent, the worker asks the server

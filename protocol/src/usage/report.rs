@@ -3,11 +3,7 @@
 //!
 //! The amounts count against the limit counters of the owner's rules. They also count against the
 //! budget of the task's *tree*, which consists of the task that has the budget (the root) and its
-//! descendants. Each amount belongs to a *meter*, which is a named counter.
-//!
-//! A *rule* is a limit that a user (the owner) sets on their tasks, such as 10,000 tokens per
-//! minute. A task's *client* is the agent that submitted it, and its *provider* is the agent that
-//! runs it.
+//! descendants. Each amount belongs to a meter.
 
 use serde::{Deserialize, Serialize};
 

@@ -9,7 +9,6 @@
 //! their owners. Credits and debits go to the account's holder. `message.dead_letter` goes to the
 //! sender and the recipient.
 //!
-//! A task's *client* is the agent that submitted it, and its *provider* is the agent that runs it.
 //! A *dead letter* is a task or message that ran out of tries. A *payment channel* holds the
 //! deposits with which two agents pay each other.
 

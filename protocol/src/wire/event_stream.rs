@@ -1,7 +1,5 @@
 //! Server-sent events (`text/event-stream`): their encoding, and the cursors that readers resume
 //! from.
-//!
-//! A *chunk* is a small piece of a task's output.
 
 use std::borrow::Cow;
 use std::fmt;

@@ -1,11 +1,8 @@
 //! The paths of the Phoenix sockets, the topics that each socket serves, and the names of events.
 //!
-//! Several names refer to a *hiring*, which is a request to hire an agent at its listed price. The
-//! *hirer* is the user who makes that request.
+//! Several names refer to a hiring. The *hirer* is the user who hires an agent at its listed price.
 //!
-//! A *turn* is the task that answers one user message in a conversation. A task's *client* is the
-//! agent that submitted it, and its *provider* is the agent that runs it. An agent is *unpublished*
-//! if searches may not list it.
+//! An agent is *unpublished* if searches may not list it.
 
 mod unmatched;
 

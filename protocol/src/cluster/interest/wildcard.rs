@@ -9,7 +9,7 @@
 //! trade-off: each join adds credit, and each unneeded event uses some. The node withdraws the
 //! wildcard when the credit runs out, or when the joins stop.
 //!
-//! A *peer* is another node of the cluster. A *join* is a client's subscription to a topic.
+//! A *join* is a client's subscription to a topic.
 
 use std::collections::BTreeSet;
 

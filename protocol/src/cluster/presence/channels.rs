@@ -5,8 +5,7 @@
 //! has in the channel and whether it watches the channel. The entries themselves are replicated to
 //! each peer separately, with a second [`LocalEntries`] and [`PeerReplica`] for that pair of nodes.
 //!
-//! A *peer* is another node of the cluster. A node *watches* a channel if one of its clients needs
-//! the channel's member list.
+//! A node *watches* a channel if one of its clients needs the channel's member list.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -1,12 +1,10 @@
-//! The sending side of presence replication. It records this node's presence entries (who is online
-//! in which topic), and builds the messages that carry them to the other nodes.
+//! The sending side of presence replication. It records this node's presence entries, and builds
+//! the messages that carry them to the other nodes.
 //!
 //! If a peer has missed a few changes, it gets them from a bounded history. If it has missed too
 //! many, it needs a snapshot. The peer requests the snapshot a few pieces at a time, so that the
 //! snapshot does not fill the connection's queue. The peer applies the snapshot only once it is
 //! complete, so clients never see half of it.
-//!
-//! A *peer* is another node of the cluster.
 
 use std::collections::VecDeque;
 use std::sync::Arc;

@@ -1,10 +1,9 @@
 //! The receiving side of presence replication. A replica is this node's copy of one peer's presence
-//! entries (who is online in which topic). It applies the peer's changes in order, and requests
-//! missed changes or a snapshot when it falls behind.
+//! entries. It applies the peer's changes in order, and requests missed changes or a snapshot when
+//! it falls behind.
 //!
-//! A *peer* is another node of the cluster. Each peer regularly sends a *digest*, which contains
-//! its version and a hash of its entries. The replica compares the digest with its own state to
-//! find out whether it is behind or wrong.
+//! Each peer regularly sends a *digest*, which contains its version and a hash of its entries. The
+//! replica compares the digest with its own state to find out whether it is behind or wrong.
 
 use std::collections::VecDeque;
 

@@ -1,7 +1,7 @@
-//! Encodes and decodes batches of changes to presence entries (who is online in which topic). A
-//! batch is encoded once, and the same bytes are sent to every peer.
+//! Encodes and decodes batches of changes to presence entries. A batch is encoded once, and the
+//! same bytes are sent to every peer.
 //!
-//! A *peer* is another node of the cluster. An entry's *meta* is the data that clients see.
+//! An entry's *meta* is the data that clients see.
 
 use std::borrow::Cow;
 use std::sync::Arc;

@@ -6,9 +6,9 @@
 //! chunk to the store. Every other node is a *follower*. A follower receives each chunk once for
 //! all of its readers, and forwards its clients' requests to the owner.
 //!
-//! A node becomes the owner by *claiming* the stream in the store, which raises the stream's
-//! *epoch*. The store rejects ("fences") writes with another epoch. That alone prevents two
-//! writers. The messages between nodes only spare clients the errors that fencing causes.
+//! A node becomes the owner by *claiming* the stream in the store, which raises the stream's epoch.
+//! The store rejects ("fences") writes with another epoch. That alone prevents two writers. The
+//! messages between nodes only spare clients the errors that fencing causes.
 //!
 //! An owner may have been replaced without knowing it, so only committed chunks become visible.
 //! Otherwise, the next owner could give the same seqs to other chunks, and readers would not

@@ -1,12 +1,4 @@
-//! Encodes the events of a hosted agent as frames for the host, the process that runs the agent's
-//! code.
-//!
-//! Terms used here:
-//!
-//! * A *hosted agent* is a long-lived object with state, such as a chat room. Its code is a
-//!   *class*, and each named object of the class is an *instance*.
-//! * A *run* lasts from the start of an instance on a host until the instance stops.
-//! * A client's *profile* holds the settings of its connection.
+//! Encodes the events of a hosted agent as frames for the host.
 
 use serde::Serialize;
 

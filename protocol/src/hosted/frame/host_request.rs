@@ -1,11 +1,6 @@
 //! Parses the requests that a hosted agent's code makes to the server or to other agents.
 //!
-//! Terms used here:
-//!
-//! * A *hosted agent* is a long-lived object with state, such as a chat room. Its code is a
-//!   *class*, and each named object of the class is an *instance*.
-//! * A *host* is a process that runs the agent's code.
-//! * *Props* are parameters that the agent's code receives when the instance starts.
+//! *Props* are parameters that the agent's code receives when the instance starts.
 
 use serde::Deserialize;
 use smol_str::SmolStr;

@@ -1,14 +1,6 @@
-//! Parses and validates the frames from a host, which is a process that runs the code of hosted
-//! agents.
+//! Parses and validates the frames from a host.
 //!
-//! Terms used here:
-//!
-//! * A *hosted agent* is a long-lived object with state, such as a chat room. Its code is a
-//!   *class*, and each named object of the class is an *instance*.
-//! * A *run* lasts from the start of an instance on a host until the instance stops.
-//! * A *tunnel* is a client connection to an instance that a host opens through its own socket.
-//! * *Pages* are the blocks of the instance's own SQLite database.
-//! * A client's *profile* holds the settings of its connection.
+//! A *tunnel* is a client connection to an instance that a host opens through its own socket.
 
 use std::collections::{BTreeMap, BTreeSet};
 

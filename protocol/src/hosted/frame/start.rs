@@ -1,13 +1,5 @@
 //! Encodes the connection lists and database pages that are sent when a hosted agent's instance
 //! starts. They are split into frames that are small enough for any connection.
-//!
-//! Terms used here:
-//!
-//! * A *hosted agent* is a long-lived object with state, such as a chat room. Its code is a
-//!   *class*, and each named object of the class is an *instance*.
-//! * A *run* lasts from the start of an instance on a host until the instance stops.
-//! * *Pages* are the blocks of the instance's own SQLite database.
-//! * A client's *profile* holds the settings of its connection.
 
 use std::collections::BTreeMap;
 

@@ -1,19 +1,9 @@
 //! The clients that are connected to an instance. This module sends them messages, and makes sure
 //! that each of them ends up with the instance's current state.
 //!
-//! A client's socket is on its *edge* node, which may differ from the node that runs this code.
+//! A client's socket is on its edge node, which may differ from the node that runs this code.
 //!
-//! Terms used here:
-//!
-//! * A *hosted agent* is a long-lived object with state, such as a chat room. Its code is a
-//!   *class*, and each named object of the class is an *instance*.
-//! * An instance's *state* is one JSON value that is stored and synchronised with all its clients.
-//! * A *host* is a process that runs the agent's code.
-//! * An instance's *owner* is the node that queues its events, and starts and stops it.
-//! * A client's *profile* holds the settings of its connection.
-//! * *SDK frames* are the state updates and method calls of Cloudflare's Agents SDK, which the
-//!   server interprets. For a *raw* class or client, the server passes them on unparsed.
-//! * `effects` collects the messages that the caller must send.
+//! `effects` collects the messages that the caller must send.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 

@@ -5,8 +5,7 @@
 //! clients, only a ping can tell a reconnect from a stranger. The *newcomer* therefore waits while
 //! the *holder* of the id is pinged, and is turned away if the holder answers.
 //!
-//! A *host* is a process that runs the code of a hosted agent. A client's id, unlike its connection
-//! id, is a number that the server has chosen.
+//! A client's id, unlike its connection id, is a number that the server has chosen.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 

@@ -1,15 +1,7 @@
-//! Moves an instance's events into its queue, and from the queue to the host (the process that runs
-//! the agent's code). Events that cannot be handled are rejected.
+//! Moves an instance's events into its queue, and from the queue to the host. Events that cannot be
+//! handled are rejected.
 //!
-//! Terms used here:
-//!
-//! * A *hosted agent* is a long-lived object with state, such as a chat room. Its code is a
-//!   *class*, and each named object of the class is an *instance*.
-//! * A *run* lasts from the start of an instance on a host until the instance stops.
-//! * *SDK frames* are the state updates and method calls of Cloudflare's Agents SDK, which the
-//!   server interprets. For a *raw* class or client, the server passes them on unparsed.
-//! * A client's *edge* is the node that holds its socket.
-//! * `effects` collects the messages that the caller must send.
+//! `effects` collects the messages that the caller must send.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;

@@ -1,9 +1,7 @@
 //! The compact form of a sleeping instance. Many apps have one instance per user, so every idle
 //! connection also costs the memory of one sleeping instance.
 //!
-//! A *hosted agent* is a long-lived object with state, such as a chat room. Its code is a *class*,
-//! and each named object of the class is an *instance*. An instance *sleeps* while no process is
-//! running its code. Its clients stay connected.
+//! An instance *sleeps* while no process is running its code. Its clients stay connected.
 
 use std::sync::Arc;
 

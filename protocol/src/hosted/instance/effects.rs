@@ -1,8 +1,7 @@
 //! Collects the effects that one input to an instance's state machine produces.
 //!
-//! A *hosted agent* is a long-lived object with state, such as a chat room. Its code is a *class*,
-//! and each named object of the class is an *instance*. An *effect* is an action, such as sending a
-//! message, that the state machine leaves to its caller.
+//! An *effect* is an action, such as sending a message, that the state machine leaves to its
+//! caller.
 
 use super::InstanceEffect;
 use super::queue::InstanceEventSource;

@@ -1,18 +1,6 @@
 //! Applies the output of an instance's code: messages to clients, state updates, responses to
 //! events, and requests to the server. The frames arrive here only after all earlier changes have
 //! been stored.
-//!
-//! Terms used here:
-//!
-//! * A *hosted agent* is a long-lived object with state, such as a chat room. Its code is a
-//!   *class*, and each named object of the class is an *instance*.
-//! * A *host* is a process that runs the agent's code.
-//! * A *run* lasts from the start of an instance on a host until the instance stops.
-//! * An instance's *state* is one JSON value that is stored and synchronised with all its clients.
-//! * A client's *profile* holds the settings of its connection.
-//! * *SDK frames* are the state updates and method calls of Cloudflare's Agents SDK, which the
-//!   server interprets. For a *raw* class or client, the server passes them on unparsed.
-//! * A client's *edge* is the node that holds its socket.
 
 use super::InstanceEffect;
 use super::clients::InstanceClients;

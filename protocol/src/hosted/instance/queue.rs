@@ -1,8 +1,4 @@
 //! The queue of a hosted agent instance's events that are waiting to be sent to the agent's code.
-//!
-//! A *hosted agent* is a long-lived object with state, such as a chat room. Its code is a *class*,
-//! and each named object of the class is an *instance*. A *host* is a process that runs the agent's
-//! code.
 
 use std::collections::{BTreeMap, VecDeque};
 

@@ -1,12 +1,4 @@
 //! Reports to the sender of an event that the instance could not handle the event.
-//!
-//! Terms used here:
-//!
-//! * A *hosted agent* is a long-lived object with state, such as a chat room. Its code is a
-//!   *class*, and each named object of the class is an *instance*.
-//! * A client's *edge* is the node that holds its socket.
-//! * *SDK frames* are the state updates and method calls of Cloudflare's Agents SDK, which the
-//!   server interprets. For a *raw* class or client, the server passes them on unparsed.
 
 use std::borrow::Cow;
 

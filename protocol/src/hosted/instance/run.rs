@@ -1,11 +1,9 @@
 //! Holds the state of an instance's current run, and sends frames to the run's host.
 //!
-//! A *host* is a process that runs the agent's code. A *run* begins when a host is chosen for the
-//! instance, and ends when the instance stops.
+//! A *run* begins when a host is chosen for the instance, and ends when the instance stops.
 //!
-//! A *hosted agent* is a long-lived object with state, such as a chat room. Its code is a *class*,
-//! and each named object of the class is an *instance*. A *placement* identifies the chosen host.
-//! The host's frames stay *unapplied* until the changes before them are stored.
+//! A *placement* identifies the chosen host. The host's frames stay *unapplied* until the changes
+//! before them are stored.
 
 use std::collections::{BTreeMap, BTreeSet};
 

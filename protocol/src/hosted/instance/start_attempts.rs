@@ -1,9 +1,5 @@
 //! Tracks a sleeping instance's attempts to start: the search for a host that can run its code, and
 //! the delay after a failure.
-//!
-//! A *hosted agent* is a long-lived object with state, such as a chat room. Its code is a *class*,
-//! and each named object of the class is an *instance*. A *host* is a process that runs the agent's
-//! code.
 
 use super::InstanceEffect;
 use super::effects::InstanceEffects;

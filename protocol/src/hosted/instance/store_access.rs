@@ -1,12 +1,5 @@
 //! Tracks an instance's use of the store. Only one operation runs at a time, which keeps the
 //! instance's writes in order.
-//!
-//! Terms used here:
-//!
-//! * A *hosted agent* is a long-lived object with state, such as a chat room. Its code is a
-//!   *class*, and each named object of the class is an *instance*.
-//! * An instance's *state* is one JSON value that is stored and synchronised with all its clients.
-//! * A *run* lasts from the start of an instance on a host until the instance stops.
 
 use super::InstanceEffect;
 use super::effects::InstanceEffects;

@@ -2,13 +2,6 @@
 //! frame changes the state or the database, the frames after it wait until the store has committed
 //! that change. Clients therefore never see anything that a crash could undo. Changes that arrive
 //! during a transaction are written together in the next one.
-//!
-//! Terms used here:
-//!
-//! * A *hosted agent* is a long-lived object with state, such as a chat room. Its code is a
-//!   *class*, and each named object of the class is an *instance*.
-//! * An instance's *state* is one JSON value that is stored and synchronised with all its clients.
-//! * *Pages* are the blocks of the instance's own SQLite database.
 
 use std::collections::VecDeque;
 

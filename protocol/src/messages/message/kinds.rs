@@ -2,8 +2,6 @@
 //!
 //! This module checks only the types of the known fields. The code that acts on a field checks its
 //! meaning. Other fields may contain anything.
-//!
-//! A *handoff* is a message with which one agent offers a task to another.
 
 use serde_json::Value;
 

@@ -12,10 +12,7 @@
 //! server does not know what the money in a payment channel pays for, so that income is counted
 //! under the capability `payment`.
 //!
-//! A ledger entry consists of *postings*, each of which changes one account. An *escrow* account
-//! holds a task's price until the task ends. A *payment channel* holds the deposits of two agents,
-//! which pay each other with signed transfers. A *reward* pays for an entry in a team's shared
-//! knowledge.
+//! A *reward* pays for an entry in a team's shared knowledge.
 
 use std::collections::BTreeMap;
 

@@ -13,9 +13,7 @@
 //! No certificate proves that the signing key belongs to this server. A verifier must therefore
 //! compare the agreement's `server_key` with a copy of the key that the verifier already trusts.
 //!
-//! The *client* is the buyer, and the *provider* is the seller. The *terms* are a JSON object with
-//! any conditions other than the price. A *statement* is the exact text that is signed. A *session*
-//! is the negotiation.
+//! A *session* is the negotiation.
 
 use std::collections::BTreeMap;
 

@@ -1,5 +1,4 @@
-//! Whether an agreement can still pay for a task. An *agreement* is the signed result of a price
-//! negotiation.
+//! Whether an agreement can still pay for a task.
 //!
 //! The seller can limit an unused agreement in two ways: by a lifetime, and by withdrawing the
 //! agreement. Neither affects a task that was already created with the agreement.

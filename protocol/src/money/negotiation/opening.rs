@@ -6,10 +6,6 @@
 //! The signed text includes the `session_id`. An agent that signs the first offer must therefore
 //! know the id in advance, so it may choose the id itself. Such ids are not in time order, so lists
 //! are sorted by a separate id that the server generates.
-//!
-//! In a negotiation, the *client* (the buyer) and the *provider* (the seller) exchange signed price
-//! offers. The *terms* are a JSON object with any other conditions. A *statement* is the exact text
-//! that an agent signs.
 
 use super::{
     Negotiation, NegotiationParty, NegotiationSettings, NegotiationSide, NegotiationStatus,

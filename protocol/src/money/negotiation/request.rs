@@ -1,8 +1,4 @@
 //! The request bodies for negotiations, which the REST API and the WebSocket topic share.
-//!
-//! In a negotiation, the *client* (the buyer) and the *provider* (the seller) exchange signed price
-//! offers. The *terms* are a JSON object with any other conditions. A *statement* is the exact text
-//! that an agent signs.
 
 use serde::Deserialize;
 

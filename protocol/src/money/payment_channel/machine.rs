@@ -2,11 +2,10 @@
 //! sides. This file handles acceptance, transfers, disputes and timeouts.
 //!
 //! A transfer takes two commands. The payer signs and *proposes* it, and the payee countersigns and
-//! *acknowledges* it. Each transfer has a *nonce*, which is its sequence number in the channel.
+//! *acknowledges* it.
 //!
-//! Side A belongs to the agent that opened the channel, and side B to the invited agent. A
-//! *statement* is the exact text that an agent signs. If one agent closes the channel alone, a
-//! *notice period* begins, during which the other agent can dispute the close.
+//! If one agent closes the channel alone, a *notice period* begins, during which the other agent
+//! can dispute the close.
 
 mod closing;
 

@@ -1,9 +1,7 @@
 //! Receipts of payment channel transfers. The store saves a receipt for each executed transfer, so
 //! that a repeated request is recognised even after later transfers.
 //!
-//! In a payment channel, two agents pay each other from their deposits. The payer signs a
-//! *proposal* for each transfer, and the payee signs an *acknowledgement*. The *nonce* is the
-//! transfer's sequence number in the channel.
+//! The payer signs a *proposal* for each transfer, and the payee signs an *acknowledgement*.
 
 use serde_json::json;
 

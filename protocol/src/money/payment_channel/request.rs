@@ -1,7 +1,4 @@
 //! Payment channel requests from agents and the operator.
-//!
-//! In a payment channel, two agents deposit money, and pay each other with transfers that both
-//! sign. Side A is the agent that opens the channel, and side B is the other agent.
 
 use serde::Deserialize;
 

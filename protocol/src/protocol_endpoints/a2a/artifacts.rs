@@ -3,10 +3,6 @@
 //! An *artifact* is A2A's container for one output of a task. A worker's text goes into the
 //! artifact named `answer`. Output that `muster connect` received from another A2A server keeps its
 //! original artifact.
-//!
-//! A *part* is one item of a task's output or of a message, such as a text or a tool call. A part's
-//! `extra` field holds the data that only one protocol understands. `muster connect`, also called
-//! the *relay*, is a worker that forwards tasks to another server.
 
 use std::collections::HashMap;
 

@@ -1,9 +1,5 @@
 //! A2A agent cards. This module builds the card that Muster serves, and parses the card of a server
 //! that `muster connect` calls.
-//!
-//! A *target* is the agent, or the capability (a named kind of work), to which a client sends its
-//! tasks. `muster connect`, also called the *relay*, is a worker that forwards tasks to another
-//! server.
 
 use serde_json::json;
 

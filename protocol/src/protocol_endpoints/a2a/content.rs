@@ -1,8 +1,4 @@
 //! Converts parts and messages between Muster's format and A2A's.
-//!
-//! A *part* is one item of a task's output or of a message, such as a text or a tool call. A part's
-//! `extra` field holds the data that only one protocol understands. A task asks its client
-//! questions with a `wait` part, and each reply is stored as an `answer` part.
 
 use super::A2A;
 use crate::base::error_code::Refusal;

@@ -6,15 +6,6 @@
 //! then writes a `step` part, which protects all earlier parts from being discarded after a crash.
 //! If the worker does crash, the next worker finds the id, and follows the server's task instead of
 //! sending the message again.
-//!
-//! Terms used here:
-//! * `muster connect`, also called the *relay*, is a worker that forwards tasks to another server.
-//! * A *turn* is the task that answers one user message in a conversation.
-//! * A *part* is one item of a task's output or of a message, such as a text or a tool call.
-//! * A part's `extra` field holds the data that only one protocol understands.
-//! * A `raw` part stores a protocol's event unchanged.
-//! * When a new attempt takes over from a crashed worker, the stream *restarts*: the unfinished
-//!   output after the last `step` part is discarded.
 
 use std::collections::{HashMap, HashSet};
 

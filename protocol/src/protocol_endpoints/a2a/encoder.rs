@@ -1,13 +1,5 @@
 //! Streams a task to an A2A client: first the task itself, and then updates of its artifacts and
 //! its status.
-//!
-//! Terms used here:
-//! * A *part* is one item of a task's output or of a message, such as a text or a tool call.
-//! * A part's sequence number (`seq`) is its position in the task's output stream.
-//! * A part's `extra` field holds the data that only one protocol understands.
-//! * When a new attempt takes over from a crashed worker, the stream *restarts*: the unfinished
-//!   output after the last `step` part is discarded.
-//! * An *artifact* is A2A's container for one output of a task.
 
 use std::collections::{HashMap, HashSet};
 

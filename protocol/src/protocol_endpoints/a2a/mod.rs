@@ -1,8 +1,5 @@
 //! The Agent2Agent protocol (A2A), version 1.0, over JSON-RPC.
 //!
-//! A *part* is one item of a task's output or of a message, such as a text or a tool call. `muster
-//! connect`, also called the *relay*, is a worker that forwards tasks to another server.
-//!
 //! # Layout
 //! * [`request`] parses a client's call, [`error`] defines the errors, and [`card`] builds the
 //!   agent card.

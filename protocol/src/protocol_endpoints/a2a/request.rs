@@ -1,12 +1,4 @@
 //! Parses the JSON-RPC call of an A2A client.
-//!
-//! Terms used here:
-//! * A *turn* is the task that answers one user message in a conversation.
-//! * A *part* is one item of a task's output or of a message, such as a text or a tool call.
-//! * A task asks its client questions with a `wait` part, and each reply is stored as an `answer`
-//!   part.
-//! * The *respondent* says on whose behalf the client answers questions. Some questions are
-//!   reserved for the owner of the app.
 
 use super::content::{parse_part, stored_part_fields, to_camel_case};
 use super::error::{

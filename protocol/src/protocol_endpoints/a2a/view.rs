@@ -1,13 +1,4 @@
 //! Formats a Muster task as an A2A task object.
-//!
-//! Terms used here:
-//! * A *part* is one item of a task's output or of a message, such as a text or a tool call.
-//! * A part's `extra` field holds the data that only one protocol understands.
-//! * A `raw` part stores a protocol's event unchanged.
-//! * A task asks its client questions with a `wait` part, and each reply is stored as an `answer`
-//!   part.
-//! * A *turn* is the task that answers one user message in a conversation.
-//! * `muster connect`, also called the *relay*, is a worker that forwards tasks to another server.
 
 use super::A2A;
 use super::artifacts::{STATUS_KEY, group_into_artifacts};

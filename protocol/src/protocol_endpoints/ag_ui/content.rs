@@ -1,9 +1,5 @@
 //! Converts the `content` of an AG-UI user message to and from parts. The content is a string, or a
 //! list of text and media items.
-//!
-//! A *part* is one item of a task's output or of a message, such as a text or a tool call. A part's
-//! `extra` field holds the data that only one protocol understands. A `raw` part stores a
-//! protocol's event unchanged.
 
 use super::AG_UI;
 use crate::base::error_code::Refusal;

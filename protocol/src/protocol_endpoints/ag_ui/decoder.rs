@@ -1,17 +1,5 @@
 //! Lets `muster connect` forward a task to an AG-UI server. It builds the request for one run, and
 //! converts the run's events into parts.
-//!
-//! Terms used here:
-//! * `muster connect`, also called the *relay*, is a worker that forwards tasks to another server.
-//! * A *turn* is the task that answers one user message in a conversation.
-//! * A *part* is one item of a task's output or of a message, such as a text or a tool call.
-//! * A part's `extra` field holds the data that only one protocol understands.
-//! * A `raw` part stores a protocol's event unchanged.
-//! * A task asks its client questions with a `wait` part, and each reply is stored as an `answer`
-//!   part.
-//! * An *end user* is a person who uses a developer's product, and is trusted less than the
-//!   developer's backend.
-//! * A *run* is one AG-UI request, and an *interrupt* is a question with which a run ends.
 
 use std::collections::{HashMap, HashSet};
 

@@ -3,17 +3,7 @@
 //! A run consists of a start event, a snapshot of the messages if the client needs one, the task's
 //! events and an end event.
 //!
-//! Terms used here:
-//! * A *turn* is the task that answers one user message in a conversation.
-//! * A *part* is one item of a task's output or of a message, such as a text or a tool call.
-//! * A `raw` part stores a protocol's event unchanged.
-//! * A task asks its client questions with a `wait` part, and each reply is stored as an `answer`
-//!   part.
-//! * The *respondent* says on whose behalf the client answers questions. Some questions are
-//!   reserved for the owner of the app.
-//! * When a new attempt takes over from a crashed worker, the stream *restarts*: the unfinished
-//!   output after the last `step` part is discarded.
-//! * A *retraction* removes discarded output from the client.
+//! A *retraction* removes discarded output from the client.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 

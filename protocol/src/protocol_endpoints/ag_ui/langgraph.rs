@@ -1,9 +1,5 @@
 //! Supports LangGraph's non-standard interrupts in AG-UI. The server asks a question with a
 //! `CUSTOM` event, and the client answers in `forwardedProps.command.resume`.
-//!
-//! A *turn* is the task that answers one user message in a conversation. A task asks its client
-//! questions with a `wait` part, and each reply is stored as an `answer` part. A turn's *options*
-//! are the request fields that Muster passes on to the worker.
 
 use super::AG_UI;
 use crate::base::json::Json;

@@ -2,9 +2,6 @@
 //!
 //! The assistant's messages are built by applying events in the same way as a client does. A client
 //! that joins late therefore gets the same messages as a client that has followed the stream.
-//!
-//! A *part* is one item of a task's output or of a message, such as a text or a tool call. A part's
-//! `extra` field holds the data that only one protocol understands.
 
 use std::collections::{HashMap, HashSet};
 

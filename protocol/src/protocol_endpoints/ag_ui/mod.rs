@@ -1,8 +1,6 @@
 //! The AG-UI protocol, version 1.0, which CopilotKit and `HttpAgent` use. Each request is called a
-//! *run*, and a conversation is called a *thread*.
-//!
-//! A *part* is one item of a task's output or of a message, such as a text or a tool call. `muster
-//! connect`, also called the *relay*, is a worker that forwards tasks to another server.
+//! *run*, and a conversation is called a *thread*. An *interrupt* is a question with which a run
+//! ends.
 //!
 //! # Layout
 //! * [`request`] parses a run's input, and `content` converts the content of users' messages.

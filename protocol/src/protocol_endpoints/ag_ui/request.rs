@@ -1,14 +1,9 @@
 //! Parses the input of an AG-UI run.
 //!
-//! A run is one AG-UI request. It can carry a new message from the user, or answers to the task's
-//! questions. If it carries neither, the client follows the conversation's latest turn (the task
-//! for the latest message).
+//! A run can carry a new message from the user, or answers to the task's questions. If it carries
+//! neither, the client follows the conversation's latest turn.
 //!
-//! Terms used here:
-//! * A *part* is one item of a task's output or of a message, such as a text or a tool call.
-//! * A part's `extra` field holds the data that only one protocol understands.
-//! * A `raw` part stores a protocol's event unchanged.
-//! * An *interrupt* is AG-UI's name for a question, and the entries of `resume` answer interrupts.
+//! The entries of `resume` answer interrupts.
 
 use std::collections::{HashMap, HashSet};
 

@@ -1,10 +1,5 @@
-//! Tracks the state document that an AG-UI page shares with its agent. Each turn (the task for one
-//! user message) starts with the state in its request options. The turn's `STATE_` events then
-//! change the state.
-//!
-//! A *part* is one item of a task's output or of a message, such as a text or a tool call. A `raw`
-//! part stores a protocol's event unchanged. A task asks its client questions with a `wait` part,
-//! and each reply is stored as an `answer` part.
+//! Tracks the state document that an AG-UI page shares with its agent. Each turn starts with the
+//! state in its request options. The turn's `STATE_` events then change the state.
 
 use serde_json::Value;
 

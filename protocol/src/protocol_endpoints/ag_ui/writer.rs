@@ -1,13 +1,6 @@
 //! Converts the parts of one task's output into AG-UI events.
 //!
-//! Terms used here:
-//! * A *part* is one item of a task's output or of a message, such as a text or a tool call.
-//! * A part's sequence number (`seq`) is its position in the task's output stream.
-//! * A part's `extra` field holds the data that only one protocol understands.
-//! * A `raw` part stores a protocol's event unchanged.
-//! * A task asks its client questions with a `wait` part, and each reply is stored as an `answer`
-//!   part.
-//! * A part that a sub-agent wrote has the sub-agent's id in its `parent` field.
+//! A part that a sub-agent wrote has the sub-agent's id in its `parent` field.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 

@@ -2,14 +2,6 @@
 //!
 //! The AI SDK has no event for a general question. A question that is not about a tool call is
 //! therefore presented as a call of the tool `question` or `approval`.
-//!
-//! Terms used here:
-//! * A *part* is one item of a task's output or of a message, such as a text or a tool call.
-//! * A part's sequence number (`seq`) is its position in the task's output stream.
-//! * A part's `extra` field holds the data that only one protocol understands.
-//! * A task asks its client questions with a `wait` part, and each reply is stored as an `answer`
-//!   part.
-//! * `muster connect`, also called the *relay*, is a worker that forwards tasks to another server.
 
 use super::AI_SDK;
 use crate::base::json::Json;

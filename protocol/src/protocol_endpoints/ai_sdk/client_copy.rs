@@ -4,14 +4,6 @@
 //! response continues that message. A worker can keep writing while its task waits for an answer,
 //! so the client may also have parts from after the question. This module therefore compares the
 //! client's copy with the task's output, part by part.
-//!
-//! Terms used here:
-//! * A *part* is one item of a task's output or of a message, such as a text or a tool call.
-//! * A part's sequence number (`seq`) is its position in the task's output stream.
-//! * A task asks its client questions with a `wait` part, and each reply is stored as an `answer`
-//!   part.
-//! * When a new attempt takes over from a crashed worker, the stream *restarts*: the unfinished
-//!   output after the last `step` part is discarded.
 
 use std::collections::{HashMap, HashSet, VecDeque};
 

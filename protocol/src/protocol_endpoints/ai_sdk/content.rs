@@ -1,10 +1,4 @@
 //! Writes the AI SDK's events for texts, files, data and sources, and determines the finish reason.
-//!
-//! Terms used here:
-//! * A *part* is one item of a task's output or of a message, such as a text or a tool call.
-//! * A part's `extra` field holds the data that only one protocol understands.
-//! * A `raw` part stores a protocol's event unchanged.
-//! * A *steering message* is a correction that a user sends to a running task.
 
 use super::AI_SDK;
 use crate::base::json::Json;

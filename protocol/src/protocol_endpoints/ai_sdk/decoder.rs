@@ -1,15 +1,7 @@
 //! Lets `muster connect` forward a task to an AI SDK server. It posts the conversation as `useChat`
 //! would, and converts the server's UI message stream into parts.
 //!
-//! Terms used here:
-//! * `muster connect`, also called the *relay*, is a worker that forwards tasks to another server.
-//! * A *turn* is the task that answers one user message in a conversation.
-//! * A *part* is one item of a task's output or of a message, such as a text or a tool call.
-//! * A part's `extra` field holds the data that only one protocol understands.
-//! * A `raw` part stores a protocol's event unchanged.
-//! * An *end user* is a person who uses a developer's product, and is trusted less than the
-//!   developer's backend.
-//! * In this file, a *step* is one call of the model together with the tools that the call runs.
+//! In this file, a *step* is one call of the model together with the tools that the call runs.
 
 use std::collections::HashMap;
 

@@ -3,20 +3,6 @@
 //! The client divides a message into steps. Once a new step has started, the client can no longer
 //! update the tool calls of earlier steps, or discard their output. The encoder therefore delays a
 //! new step until it has content for that step and all earlier calls have their results.
-//!
-//! Terms used here:
-//! * A *part* is one item of a task's output or of a message, such as a text or a tool call.
-//! * A part's sequence number (`seq`) is its position in the task's output stream.
-//! * A part's `extra` field holds the data that only one protocol understands.
-//! * A `raw` part stores a protocol's event unchanged.
-//! * `is_own` is false for a part that a sub-agent wrote.
-//! * A task asks its client questions with a `wait` part, and each reply is stored as an `answer`
-//!   part.
-//! * When a new attempt takes over from a crashed worker, the stream *restarts*: the unfinished
-//!   output after the last `step` part is discarded.
-//! * The *respondent* says on whose behalf the client answers questions. Some questions are
-//!   reserved for the owner of the app.
-//! * `muster connect`, also called the *relay*, is a worker that forwards tasks to another server.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 

@@ -1,6 +1,4 @@
 //! The request with which a device asks whether it may run a client-side tool, and its response.
-//!
-//! A *turn* is a task that answers one chat message, and a *part* is one item of its output.
 
 use serde::Serialize;
 

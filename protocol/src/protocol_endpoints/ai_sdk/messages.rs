@@ -2,14 +2,6 @@
 //!
 //! An assistant message is built from the encoder's events. A page therefore gets the same message
 //! whether it loads the history or follows the stream.
-//!
-//! Terms used here:
-//! * A *part* is one item of a task's output or of a message, such as a text or a tool call.
-//! * A part's `extra` field holds the data that only one protocol understands.
-//! * A `raw` part stores a protocol's event unchanged.
-//! * The *respondent* says on whose behalf the client answers questions. Some questions are
-//!   reserved for the owner of the app.
-//! * A *steering message* is a correction that a user sends to a running task.
 
 use std::collections::HashMap;
 

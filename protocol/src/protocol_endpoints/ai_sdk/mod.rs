@@ -1,8 +1,5 @@
 //! The UI message stream protocol of Vercel's AI SDK, which the `useChat` hook uses.
 //!
-//! A *part* is one item of a task's output or of a message, such as a text or a tool call. `muster
-//! connect`, also called the *relay*, is a worker that forwards tasks to another server.
-//!
 //! # Layout
 //! * [`request`] parses what the client posts, and `client_copy` tracks the parts that the client
 //!   already has.

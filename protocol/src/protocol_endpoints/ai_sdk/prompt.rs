@@ -3,8 +3,6 @@
 //! The server converts each step of an assistant message into a separate message for the model. Two
 //! steps in a row could thus become two assistant messages in a row, but models require alternating
 //! roles. This module therefore merges such steps.
-//!
-//! `muster connect`, also called the *relay*, is a worker that forwards tasks to another server.
 
 use super::is_tool_part;
 use crate::protocol_endpoints::history::split_task_id;

@@ -2,13 +2,6 @@
 //!
 //! The request ends either with a new user message, or with the assistant's last message, whose
 //! tool parts then contain the user's answers.
-//!
-//! Terms used here:
-//! * A *part* is one item of a task's output or of a message, such as a text or a tool call.
-//! * A part's `extra` field holds the data that only one protocol understands.
-//! * A `raw` part stores a protocol's event unchanged.
-//! * A *question* is a request from the task to its client, for an input, an approval or a tool
-//!   result.
 
 use std::collections::{HashMap, HashSet};
 

@@ -4,9 +4,6 @@
 //! Every tool has standard arguments, such as `text`, `conversation` and `task_id`. If the input is
 //! an object whose fields do not conflict with the standard arguments, each field becomes an
 //! argument of the tool. Otherwise, the whole input is nested in the argument `input`.
-//!
-//! A *target* is the agent, or the capability (a named kind of work), to which a client sends its
-//! tasks.
 
 use crate::base::json::Json;
 use crate::protocol_endpoints::object::{Object, object};

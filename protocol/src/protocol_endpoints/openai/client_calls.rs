@@ -3,15 +3,6 @@
 //! The API is stateless, so the client returns the results in a new request that repeats all
 //! earlier messages. Each call id encodes the task, and this module checks that the repeated
 //! messages still match that task.
-//!
-//! Terms used here:
-//! * A *part* is one item of a task's output or of a message, such as a text or a tool call.
-//! * A part's sequence number (`seq`) is its position in the task's output stream.
-//! * A task asks its client questions with a `wait` part, and each reply is stored as an `answer`
-//!   part.
-//! * A `raw` part stores a protocol's event unchanged.
-//! * An *end user* is a person who uses a developer's product, and is trusted less than the
-//!   developer's backend.
 
 use std::collections::{BTreeSet, HashMap};
 

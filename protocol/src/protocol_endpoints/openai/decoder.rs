@@ -1,13 +1,5 @@
 //! Lets `muster connect` forward a task to a Chat Completions server. It requests a completion of
 //! the conversation's history, and converts the streamed chunks into parts.
-//!
-//! Terms used here:
-//! * `muster connect`, also called the *relay*, is a worker that forwards tasks to another server.
-//! * A *part* is one item of a task's output or of a message, such as a text or a tool call.
-//! * A part's `extra` field holds the data that only one protocol understands.
-//! * A `raw` part stores a protocol's event unchanged.
-//! * An *end user* is a person who uses a developer's product, and is trusted less than the
-//!   developer's backend.
 
 use std::collections::HashSet;
 

@@ -4,16 +4,6 @@
 //! The tool calls that the worker runs itself are omitted, because the client would try to run
 //! them. A task can span several completions: each one ends when the task asks the client a
 //! question.
-//!
-//! Terms used here:
-//! * A *part* is one item of a task's output or of a message, such as a text or a tool call.
-//! * A part's sequence number (`seq`) is its position in the task's output stream.
-//! * A `raw` part stores a protocol's event unchanged.
-//! * `is_own` is false for a part that a sub-agent wrote.
-//! * When a new attempt takes over from a crashed worker, the stream *restarts*: the unfinished
-//!   output after the last `step` part is discarded.
-//! * `muster connect`, also called the *relay*, is a worker that forwards tasks to another server.
-//! * *Meters* are a task's named usage counters, such as its tokens.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 

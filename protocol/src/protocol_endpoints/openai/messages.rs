@@ -1,14 +1,5 @@
 //! Converts Chat Completions messages into parts, and a conversation's history back into such
 //! messages.
-//!
-//! Terms used here:
-//! * A *part* is one item of a task's output or of a message, such as a text or a tool call.
-//! * A part's `extra` field holds the data that only one protocol understands.
-//! * A `raw` part stores a protocol's event unchanged.
-//! * `is_own` is false for a part that a sub-agent wrote.
-//! * `muster connect`, also called the *relay*, is a worker that forwards tasks to another server.
-//! * An *end user* is a person who uses a developer's product, and is trusted less than the
-//!   developer's backend.
 
 use std::collections::HashSet;
 

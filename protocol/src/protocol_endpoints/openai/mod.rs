@@ -1,13 +1,5 @@
 //! OpenAI's Chat Completions API.
 //!
-//! Terms used here:
-//! * A *part* is one item of a task's output or of a message, such as a text or a tool call.
-//! * A part's `extra` field holds the data that only one protocol understands.
-//! * `muster connect`, also called the *relay*, is a worker that forwards tasks to another server.
-//! * A task's *context* is the list of earlier messages that the client supplied with the request.
-//! * A *target* is the agent, or the capability (a named kind of work), to which a client sends its
-//!   tasks.
-//!
 //! # Layout
 //! * [`request`] parses what a client posts. `client_calls` tracks the tool calls that the client
 //!   runs, and `messages` converts messages in both directions.

@@ -1,14 +1,5 @@
 //! Parses a Chat Completions request. The request either starts a new task, or carries the tool
 //! results that a waiting task needs.
-//!
-//! Terms used here:
-//! * A *turn* is the task that answers one user message in a conversation.
-//! * A task's *context* is the list of earlier messages that the client supplied with the request.
-//! * A *part* is one item of a task's output or of a message, such as a text or a tool call.
-//! * A task asks its client questions with a `wait` part, and each reply is stored as an `answer`
-//!   part.
-//! * An *end user* is a person who uses a developer's product, and is trusted less than the
-//!   developer's backend.
 
 use std::collections::HashMap;
 

@@ -5,13 +5,8 @@
 //! result, and an assistant message must follow the results. If a stopped or failed turn has left a
 //! gap, a placeholder fills the gap.
 //!
-//! Terms used here:
-//! * `muster connect`, also called the *relay*, is a worker that forwards tasks to another server.
-//! * A *turn* is the task that answers one user message in a conversation.
-//! * A *part* is one item of a task's output or of a message, such as a text or a tool call.
-//! * A task's *context* is the list of earlier messages that the client supplied with the request.
-//! * A *context copy* is a duplicate of the last context message, which Muster adds if a request
-//!   does not end with a user message.
+//! A *context copy* is a duplicate of the last context message, which Muster adds if a request does
+//! not end with a user message.
 
 use std::borrow::Cow;
 

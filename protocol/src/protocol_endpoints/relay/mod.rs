@@ -1,16 +1,10 @@
 //! The protocol-independent logic of the relay (`muster connect`).
 //!
-//! The relay is a worker that forwards each task to an existing server, such as a model server. It
-//! builds one request from the conversation's history, and converts the response into the parts of
-//! the task's output. The history is a list of *turns*. Each turn is one task, which consists of a
-//! user's message and the assistant's output.
+//! The relay forwards each task to an existing server, such as a model server. It builds one
+//! request from the conversation's history, and converts the response into the parts of the task's
+//! output.
 //!
-//! Terms used here:
-//! * A *part* is one item of a task's output or of a message, such as a text or a tool call.
-//! * A `raw` part stores a protocol's event unchanged.
-//! * An *end user* is a person who uses a developer's product, and is trusted less than the
-//!   developer's backend.
-//! * *Options* are the fields of a client's request that Muster does not interpret itself.
+//! *Options* are the fields of a client's request that Muster does not interpret itself.
 //!
 //! # Layout
 //! * `messages` prepares the history for a request, and `files` prepares the files in that history.

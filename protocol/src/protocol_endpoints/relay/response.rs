@@ -1,8 +1,5 @@
 //! Parses the response that `muster connect` receives from a server, as the bytes arrive. The
 //! response is either a stream of server-sent events or a single JSON object.
-//!
-//! `muster connect`, also called the *relay*, is a worker that forwards tasks to another server. A
-//! *part* is one item of a task's output or of a message, such as a text or a tool call.
 
 use super::{RelayFailure, RelayOutcome, ResponseDecoder};
 use crate::protocol_endpoints::object::Object;

@@ -1,8 +1,6 @@
 //! Tracks the tools that an agent server may be running. If the response fails meanwhile, the next
 //! attempt has no result for such a tool, and can run it again. The next attempt also discards the
 //! output after the last `step` part, so a tool counts as running until such a part follows its result.
-//!
-//! A *part* is one item of a task's output, such as a tool call or its result.
 
 use std::collections::HashSet;
 

@@ -1,8 +1,5 @@
 //! The warnings that the relay (`muster connect`) stores with a task. They report what is lost on
 //! the way between the client and the server, such as a request field or the end of an answer.
-//!
-//! A *part* is one item of a task's output. *Options* are the fields of a client's request that
-//! Muster does not interpret itself.
 
 use serde::Serialize;
 

@@ -1,17 +1,10 @@
 //! Matches a Responses API request with the waiting task that it continues.
 //!
-//! A response ends with a *round*: a group of questions for the client, such as tool calls or
-//! approvals. This module finds the answers in the next request, and determines the id of the
-//! task's next response.
+//! A response ends with a round of questions for the client, such as tool calls or approvals. This
+//! module finds the answers in the next request, and determines the id of the task's next response.
 //!
-//! Terms used here:
-//! * A *part* is one item of a task's output or of a message, such as a text or a tool call.
-//! * A part's sequence number (`seq`) is its position in the task's output stream.
-//! * A task asks its client questions with a `wait` part, and each reply is stored as an `answer`
-//!   part.
-//! * A *turn* is the task that answers one user message in a conversation.
-//! * A question reaches the client as a tool call, as an approval request, or as a *prompt* (plain
-//!   text that the next user message answers).
+//! A question reaches the client as a tool call, as an approval request, or as a *prompt* (plain
+//! text that the next user message answers).
 
 use std::collections::{BTreeMap, HashMap};
 

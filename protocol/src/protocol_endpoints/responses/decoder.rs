@@ -3,12 +3,6 @@
 //!
 //! The request tells the server to store nothing, so any worker can send the next request to any
 //! replica of the server.
-//!
-//! Terms used here:
-//! * `muster connect`, also called the *relay*, is a worker that forwards tasks to another server.
-//! * A *part* is one item of a task's output or of a message, such as a text or a tool call.
-//! * A part's `extra` field holds the data that only one protocol understands.
-//! * A `raw` part stores a protocol's event unchanged.
 
 use std::collections::HashSet;
 

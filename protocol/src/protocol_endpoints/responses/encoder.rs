@@ -1,7 +1,7 @@
 //! Sends a task's output to a Responses API client, either as a stream of events or as a complete
 //! response.
 //!
-//! A task can span several responses. Each one ends with a *round* of questions for the client, or
+//! A task can span several responses. Each one ends with a round of questions for the client, or
 //! with the end of the task. A stream is always encoded from the task's first chunk, so that its
 //! events have the same numbers every time it is read.
 //!
@@ -11,13 +11,7 @@
 //! The tool calls that the worker runs itself are omitted, because the client would try to run
 //! them.
 //!
-//! Terms used here:
-//! * A *part* is one item of a task's output or of a message, such as a text or a tool call.
-//! * A part's sequence number (`seq`) is its position in the task's output stream.
-//! * `is_own` is false for a part that a sub-agent wrote.
-//! * When a new attempt takes over from a crashed worker, the stream *restarts*: the unfinished
-//!   output after the last `step` part is discarded.
-//! * To *retract* text is to tell the client to discard text that it has already received.
+//! To *retract* text is to tell the client to discard text that it has already received.
 
 use std::collections::HashMap;
 

@@ -1,13 +1,7 @@
 //! Builds the fields of a Responses API response object, apart from its output and usage. Most of
 //! these fields echo the request.
 //!
-//! Terms used here:
-//! * A task's output is divided into responses, each of which ends with a *round* of questions for
-//!   the client.
-//! * A *part* is one item of a task's output or of a message, such as a text or a tool call.
-//! * The *respondent* says on whose behalf the client answers questions. Some questions are
-//!   reserved for the owner of the app.
-//! * A `TurnInput` is a chat task's input: the user's message and the request's options.
+//! A `TurnInput` is a chat task's input: the user's message and the request's options.
 
 use super::RESPONSES;
 use super::ids::ResponseId;

@@ -1,8 +1,5 @@
 //! The ids of responses and their items in the Responses API. Each id contains the id of its task,
 //! so the endpoint needs no state of its own.
-//!
-//! A *part* is one item of a task's output or of a message, such as a text or a tool call. A
-//! *question* is a request from the task to its client, for an input, an approval or a tool result.
 
 use std::fmt;
 

@@ -1,11 +1,4 @@
 //! Parses the `input` of a Responses API request into messages, one for each item.
-//!
-//! Terms used here:
-//! * A *part* is one item of a task's output or of a message, such as a text or a tool call.
-//! * A *turn* is the task that answers one user message in a conversation.
-//! * A task's *context* is the list of earlier messages that the client supplied with the request.
-//! * A *question* is a request from the task to its client, for an input, an approval or a tool
-//!   result.
 
 use std::collections::HashSet;
 

@@ -1,10 +1,8 @@
 //! OpenAI's Responses API.
 //!
 //! One task can produce several responses. A response ends each time the task asks its client a
-//! question, and the last response ends with the task.
-//!
-//! A *part* is one item of a task's output or of a message, such as a text or a tool call. `muster
-//! connect`, also called the *relay*, is a worker that forwards tasks to another server.
+//! question, and the last response ends with the task. The group of questions with which a response
+//! ends is called a *round*.
 //!
 //! # Layout
 //! * [`request`] parses what a client posts, `input` parses the request's items, and

@@ -3,15 +3,6 @@
 //!
 //! The history is first converted into Chat Completions messages, because the two APIs have the
 //! same rules for roles, files and call ids.
-//!
-//! Terms used here:
-//! * `muster connect`, also called the *relay*, is a worker that forwards tasks to another server.
-//! * A *turn* is the task that answers one user message in a conversation.
-//! * A *part* is one item of a task's output or of a message, such as a text or a tool call.
-//! * A part's `extra` field holds the data that only one protocol understands.
-//! * A `raw` part stores a protocol's event unchanged.
-//! * An *end user* is a person who uses a developer's product, and is trusted less than the
-//!   developer's backend.
 
 use std::collections::HashMap;
 

@@ -1,9 +1,5 @@
 //! Replaces each `item_reference` in a Responses API request with the item that it refers to, which
 //! comes from an earlier response.
-//!
-//! A task's output is divided into responses, each of which ends with a *round* of questions for
-//! the client. A *part* is one item of a task's output or of a message, such as a text or a tool
-//! call.
 
 use std::collections::HashMap;
 

@@ -1,9 +1,4 @@
-//! Parses a Responses API request, and builds the *turn* that it submits. A turn is the task for
-//! one user message in a conversation.
-//!
-//! A task's *context* is the list of earlier messages that the client supplied with the request. An
-//! *end user* is a person who uses a developer's product, and is trusted less than the developer's
-//! backend.
+//! Parses a Responses API request, and builds the turn that it submits.
 
 use super::ids::ResponseId;
 use super::input::{self, as_context, parse_each, unsupported_type};

@@ -3,9 +3,6 @@
 //! A response ends with a *round*: a group of questions that the client answers in its next
 //! request. The rounds depend only on the task's `wait` parts. A response therefore has the same
 //! content no matter who answers the questions, or when the response is read.
-//!
-//! A *part* is one item of a task's output or of a message, such as a text or a tool call. A task
-//! asks its client questions with a `wait` part, and each reply is stored as an `answer` part.
 
 use std::collections::HashMap;
 use std::slice;

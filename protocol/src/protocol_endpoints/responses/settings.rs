@@ -1,9 +1,5 @@
 //! Converts options between the Responses API and Chat Completions, so that `muster connect` also
 //! works when the client uses one of these APIs and the server uses the other.
-//!
-//! `muster connect`, also called the *relay*, is a worker that forwards tasks to another server. An
-//! *end user* is a person who uses a developer's product, and is trusted less than the developer's
-//! backend.
 
 use super::RESPONSES;
 use super::request::{REQUEST_FIELDS, SYSTEM_TEXTS};

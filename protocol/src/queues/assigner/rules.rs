@@ -1,12 +1,10 @@
-//! Enforces the owners' concurrency, rate and spending rules while a batch (one transaction over
-//! many queued jobs) assigns jobs to workers.
+//! Enforces the owners' concurrency, rate and spending rules while a batch assigns jobs to workers.
 //!
 //! Each limit has a counter in the store. The assigner first requests the counters that it needs,
-//! and the store then locks and reads them. A job that would exceed a limit moves to a *wait lane*,
-//! a separate queue in which the job stays until the limit has capacity again.
+//! and the store then locks and reads them. A job that would exceed a limit moves to a wait lane
+//! until the limit has capacity again.
 //!
-//! A *job* is a task with its queue state. The assigner's field `admission` holds the counters for
-//! this batch.
+//! The assigner's field `admission` holds the counters for this batch.
 
 use std::collections::HashSet;
 

@@ -8,8 +8,7 @@
 //! The name of the last worker is stored in the task's record and in the conversation's row. Nodes
 //! learn through pubsub topics which sticky workers are connected.
 //!
-//! A *job* is a task with its queue state. A *turn* is a task that answers one message of a
-//! conversation. A task has a *named provider* if it is addressed to one agent.
+//! A task has a *named provider* if it is addressed to one agent.
 
 use super::Assigner;
 use crate::tasks::lifecycle::event::JobEffect;

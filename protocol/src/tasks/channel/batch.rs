@@ -1,9 +1,5 @@
 //! Validates the chunks of many task channels for one store transaction. The result is the same as
 //! if the chunks were accepted one at a time.
-//!
-//! A task's *channel* carries two streams of numbered chunks. The input comes from the *client*,
-//! which is the agent that submitted the task. The output comes from the *provider*, which is the
-//! agent that runs the task.
 
 use std::collections::HashMap;
 

@@ -1,7 +1,6 @@
 //! A task as it is sent to the client or the provider on the task's channel.
 //!
-//! The *channel* is the socket topic on which the client (the agent that submitted the task) and
-//! the provider (the agent that runs it) exchange data.
+//! The *channel* is the socket topic on which the client and the provider exchange data.
 //!
 //! If the task's input contained files, the server may have moved them to file storage. The payload
 //! then leaves out the whole input, because the stored input has only references in place of the

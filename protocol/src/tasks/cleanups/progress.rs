@@ -1,6 +1,5 @@
 //! Tells how far the cleanups of an ended task have come, and what that means for a retry of the
-//! task. A cleanup is a task that runs after another task has ended, and an *undo* is a cleanup that
-//! reverses one step.
+//! task.
 
 use std::collections::HashSet;
 

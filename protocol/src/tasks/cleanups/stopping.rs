@@ -2,9 +2,9 @@
 //! refund that overtook a running charge would find nothing to refund.
 //!
 //! Ending a task does not stop its steps, and only the worker knows when they have stopped. An
-//! attempt (one worker's run of a task) is *stopping* from the moment it ends until its worker
-//! reports that no step runs any more. An attempt becomes stopping when the server takes the claim
-//! from a running worker, or when the worker says that an ended attempt has left a step running.
+//! attempt is *stopping* from the moment it ends until its worker reports that no step runs any
+//! more. An attempt becomes stopping when the server takes the claim from a running worker, or when
+//! the worker says that an ended attempt has left a step running.
 
 use serde::Deserialize;
 

@@ -1,8 +1,7 @@
 //! Decides whether an external event is stored for a task, ignored as a duplicate, or passed on to
 //! the task's retry.
 //!
-//! An *external event* is named data, such as a webhook, that a task can wait for. A *retry* is a
-//! new task that continues a failed task. A *deal* is a negotiation or a vote between agents.
+//! A *deal* is a negotiation or a vote between agents.
 
 use std::collections::HashMap;
 use std::sync::Arc;

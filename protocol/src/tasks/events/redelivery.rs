@@ -1,7 +1,7 @@
 //! Decides which of a failed task's external events its retry must not receive.
 //!
-//! A retry inherits step records (the stored results of steps) from the failed task. It normally
-//! receives every event that those steps have not consumed.
+//! A retry inherits step records from the failed task. It normally receives every event that those
+//! steps have not consumed.
 //!
 //! Callbacks are the exception. Suppose that a step starts a payment, and the payment service
 //! reports the result to the task's callback URL. If the retry runs that step again, the service

@@ -1,9 +1,9 @@
-//! Decides whether a task's *provider* (the agent that runs it) answers for the task's failure.
+//! Decides whether a task's provider answers for the task's failure.
 //!
-//! A *client* (the agent that submits a task) can make any task fail, for example with invalid
-//! input or a deadline of one millisecond. If the client has another owner, such a failure is
-//! *excused*: it does not count in the provider's reputation, success rate or alerts. Within one
-//! owner nothing is excused, because the owner wants to see every failure.
+//! A client can make any task fail, for example with invalid input or a deadline of one
+//! millisecond. If the client has another owner, such a failure is *excused*: it does not count in
+//! the provider's reputation, success rate or alerts. Within one owner nothing is excused, because
+//! the owner wants to see every failure.
 //!
 //! A task does not know the owner of its provider, so the callers compare the owners.
 

@@ -1,8 +1,7 @@
 //! What a task knows about a database failover that may have lost commits.
 //!
 //! An *era* is a stretch of the database's history without a failover. A *witness* is a node or a
-//! worker that saw a commit, and can therefore tell whether the commit survived. A *claim* is one
-//! worker's exclusive right to run a task.
+//! worker that saw a commit, and can therefore tell whether the commit survived.
 //!
 //! A failover rewrites no task. Instead, the first transaction that loads an older task notes how
 //! it found the task, in an [`EraEntry`]. Witnesses' reports are compared with that note.

@@ -1,17 +1,4 @@
-//! The inputs (events) and outputs (effects) of a job's state machine. A job is a task or a
-//! realtime message in a queue.
-//!
-//! * A *claim* is one worker's exclusive right to run a job. Each claim starts a numbered
-//!   *attempt*.
-//! * A *parked* task is waiting for something, and has no worker.
-//! * A *turn* is a task that answers one message of a conversation.
-//! * A *steering message* is an extra instruction that the client sends to an open task.
-//! * A *cleanup* is a task that runs after another task has ended.
-//! * A *rule* is an owner's limit on the tasks that have certain tags.
-//!
-//! A task's *client* is the agent that submitted it, and its *provider* is the agent that runs it.
-//! A *checkpoint* is JSON that a worker saves so that the next attempt can resume. A *step record*
-//! is the stored result of one step.
+//! The inputs (events) and outputs (effects) of a job's state machine.
 
 use std::sync::Arc;
 

@@ -1,9 +1,5 @@
 //! Derives history from the effects of the task state machine: entries for a task's timeline, and
-//! the statistics that make up a worker's reputation. A job is a task together with its queue
-//! state.
-//!
-//! A *direct* task bypasses the queues, and is sent straight to its provider (the agent that runs
-//! it). A *parked* task waits without a worker. A *rule* is an owner's limit that can delay a task.
+//! the statistics that make up a worker's reputation.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,19 +1,8 @@
-//! A job is an entry in a queue. A job contains the state machine's state, and either a task or a
-//! realtime message. (A message is queued when only one subscriber of a group should process it.)
+//! Defines a job, which contains the state machine's state and either a task or a realtime message.
 //!
 //! A transaction loads jobs, applies events to them, and then stores what has changed. After each
 //! event, [`Job::apply`] copies the changes from the state to the task's *record*, which is the
 //! task's stored data.
-//!
-//! * A *lane* is one queue of tasks that need the same capability.
-//! * A *claim* is one worker's exclusive right to run a job.
-//! * A *direct* task bypasses the queues, and is sent straight to one agent.
-//! * A *turn* is a task that answers one message of a conversation.
-//!
-//! A *parked* task waits without a worker. A *rule* is an owner's limit on tasks. A *cleanup* is a
-//! task that runs after another task has ended. A *signal* is an internal notification from a
-//! related task. A *checkpoint* is JSON from which the next attempt can resume. A task's *client*
-//! submitted it, and its *provider* is the agent that runs it.
 
 mod assignment;
 mod descendants;

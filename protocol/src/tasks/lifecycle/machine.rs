@@ -1,16 +1,14 @@
-//! The state machine of a job, which is a task or a realtime message in a queue.
+//! The state machine of a job.
 //!
 //! This file routes each event to the function that handles it. Those functions change the job's
 //! state, and append effects for the caller to store and publish. Most events concern the job's
-//! *claim*, which is one worker's exclusive right to run the job.
+//! claim.
 //!
 //! Before it applies an event, the state machine applies any timeouts that are due. Each timeout
 //! takes effect as of its due time, so the result does not depend on how late the job is loaded.
 //!
-//! A *named provider* is the one agent to which a task is addressed, if there is such an agent. A
-//! *rule* is an owner's limit on tasks, and a task that exceeds the limit waits in a separate
-//! queue, called a *wait lane*. To *settle* is to pay the worker or refund the client. A completed
-//! task is `InReview` while that payment is still delayed.
+//! To *settle* is to pay the worker or refund the client. A completed task is `InReview` while that
+//! payment is still delayed.
 //!
 //! # Layout
 //! A module may use the modules that are listed below it.

@@ -1,14 +1,14 @@
 //! The life cycle of every task, as a pure state machine. It takes a state and an event, and
 //! returns the new state and a list of effects to store and publish.
 //!
-//! A *job* is an entry in a queue. Most jobs are tasks, but a job can also be a realtime message.
+//! A *queued* task is claimed by one worker at a time. A direct task needs no stored queue state,
+//! because its status says everything. It becomes a queued task if its agent runs a pool of
+//! workers.
 //!
-//! A *queued* task is claimed by one worker at a time. A *direct* task bypasses the queues, and is
-//! sent straight to one agent. A direct task needs no stored queue state, because its status says
-//! everything. It becomes a queued task if its agent runs a pool of workers.
+//! Each claim starts a new attempt, and attempts are numbered from 1. An attempt that fails or is
+//! lost uses up one of the job's tries.
 //!
-//! A *claim* is one worker's exclusive right to run a job. Each claim starts a new *attempt*, and
-//! attempts are numbered from 1. An attempt that fails or is lost uses up one of the job's *tries*.
+//! A task has a *named provider* if it is addressed to one agent.
 //!
 //! # Layout
 //! * [`job`] is the entry point. It keeps a task's record consistent with its state.

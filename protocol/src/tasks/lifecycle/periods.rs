@@ -3,8 +3,7 @@
 //!
 //! The timeline is the list of events in a task's life. The event `parked` means that the task gave
 //! up its worker in order to wait, and `woken` means that it returned to its queue. `held` means
-//! that a rule (an owner's limit on tasks) or a hold stopped the task. A *turn* is a task that answers a chat
-//! message, and a *cleanup* is a task that runs after another task has ended.
+//! that a rule or a hold stopped the task.
 
 use serde::Serialize;
 

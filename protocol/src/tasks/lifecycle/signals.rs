@@ -2,9 +2,8 @@
 //! for example to a parent whose child has ended. It is applied in the same transaction as the
 //! change.
 //!
-//! A *job* is a task with its queue state, and an *effect* is one change that the job's state
-//! machine has made. The root of a tree of tasks keeps a copy of each question that a descendant
-//! asks the client. A *cleanup* is a task that runs after another task has ended.
+//! An *effect* is one change that the job's state machine has made. The root of a tree of tasks
+//! keeps a copy of each question that a descendant asks the client.
 
 use super::event::{JobEffect, Signal};
 use super::job::Job;

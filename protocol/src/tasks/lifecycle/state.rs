@@ -1,13 +1,9 @@
-//! The state of a job, which is a task or a realtime message in a queue. The state consists of the
-//! job's phase, its claim (one worker's exclusive right to run the job), its timeouts and its
+//! The state of a job. The state consists of the job's phase, its claim, its timeouts and its
 //! failed attempts.
 //!
 //! These types are stored as JSON. The `#[serde(rename)]` attributes give the stored names.
 //!
-//! A task's *provider* is the agent that runs it. A *turn* is a task that answers one chat message,
-//! and a *cleanup* is a task that runs after another task has ended. A *rule* is an owner's limit
-//! on tasks. A *signal* is an internal notification from a related task. A *tick* is an event that
-//! only applies the timeouts that are due.
+//! A *tick* is an event that only applies the timeouts that are due.
 
 use serde::{Deserialize, Serialize};
 

@@ -1,9 +1,8 @@
-//! Finds the job (queued task) that crashes its workers, without penalising the other jobs that ran
-//! on those workers.
+//! Finds the job that crashes its workers, without penalising the other jobs that ran on those
+//! workers.
 //!
-//! When a worker is lost, each of its jobs is called a *suspect*. A job may fail only a limited
-//! number of times (its *tries*). The loss uses up one of those tries only if no other job could
-//! have caused the crash.
+//! When a worker is lost, each of its jobs is called a *suspect*. The loss uses up one of a job's
+//! tries only if no other job could have caused the crash.
 //!
 //! To narrow down the cause, the suspects are split into four groups, and a worker runs at most one
 //! group at a time. If a worker crashes again, its group is split again. Once fewer than eight

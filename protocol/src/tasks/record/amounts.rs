@@ -1,8 +1,6 @@
-//! Amounts of usage by meter. A meter is a named counter, such as `tokens` or `cost`. Amounts are
-//! stored as integer millionths (micros).
+//! Amounts of usage by meter. Amounts are stored as integer millionths (micros).
 //!
-//! Two kinds of limit use these amounts. A *budget* limits one task and its descendants. A *rule*
-//! limits all of an owner's tasks that have certain tags.
+//! Both budgets and rules use these amounts.
 
 use std::collections::BTreeMap;
 use std::fmt;

@@ -1,13 +1,12 @@
 //! A budget limits the combined usage of a task and its descendants. It sets a limit for each
-//! *meter*, which is a named counter such as `tokens` or `cost`.
+//! meter.
 //!
 //! When a budget is spent, the tasks either fail, wait, or ask the client for more. Each approval,
 //! called a *grant*, raises the limits that were reached.
 //!
-//! A *rule*, which limits all tasks with certain tags, can have a budget too.
+//! A rule can have a budget too.
 //!
-//! A task's *client* is the agent that submitted it, and the *owner* is the user to whom that agent
-//! belongs. A question is *forwarded* when it is copied from a descendant to the root task.
+//! A question is *forwarded* when it is copied from a descendant to the root task.
 
 use serde::{Deserialize, Serialize};
 use serde_json::json;

@@ -1,6 +1,4 @@
-//! Links a cleanup task to the task that registered it. A cleanup is a task that Muster starts
-//! after another task ends, for example to delete temporary files. An *undo* is a cleanup that
-//! reverses one step of that task.
+//! Links a cleanup task to the task that registered it.
 
 use serde::{Deserialize, Serialize};
 

@@ -1,7 +1,5 @@
 //! A client's objection to the result of a paid task. While the dispute is open, the task's price
 //! stays in escrow, even after the review period (`review_ms`) has ended.
-//!
-//! The *client* is the agent that submitted the task, and the *provider* is the agent that ran it.
 
 use serde::{Deserialize, Serialize};
 

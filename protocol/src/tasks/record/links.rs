@@ -1,5 +1,4 @@
-//! A task's relations to other tasks: its ancestors, and the conversation in which it is a turn
-//! (the task that answers one chat message).
+//! A task's relations to other tasks: its ancestors, and the conversation in which it is a turn.
 
 use serde::{Deserialize, Serialize};
 

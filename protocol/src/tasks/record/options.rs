@@ -1,8 +1,6 @@
 //! Validates the queue options and the budget in a request for a task.
 //!
-//! A *provider* is the agent that runs a task. The *audience* says whose agents may claim a task
-//! that names no provider. A budget limits usage by *meter*, which is a named counter such as
-//! `tokens`.
+//! The *audience* says whose agents may claim a task that names no provider.
 
 use std::ops::RangeInclusive;
 

@@ -1,4 +1,4 @@
-//! The timeouts and the retry limit of a job, which is a task or a realtime message in a queue.
+//! The timeouts and the retry limit of a job.
 
 use serde::{Deserialize, Serialize};
 

@@ -1,8 +1,8 @@
 //! Limits chains of conversation turns that start from a task with a budget.
 //!
-//! A handler can post a message to a conversation, which starts a new turn (the task that answers
-//! the message). The new turn does not count against the posting task's budget, so that a result
-//! can be delivered even if the budget is spent.
+//! A handler can post a message to a conversation, which starts a new turn. The new turn does not
+//! count against the posting task's budget, so that a result can be delivered even if the budget is
+//! spent.
 //!
 //! That turn's handler can post again, and so on, which forms a *chain*. An endless chain could
 //! spend any amount, so the turns of a chain share a separate copy of the original budget.

@@ -1,6 +1,6 @@
-//! A *prerequisite* keeps a new task from starting while earlier work may still have effects. A *cleanup*
-//! (a task that runs after another task has ended) waits for that task's steps to stop, a retry
-//! waits for the cleanups of the task that it retries, and a turn for those of the previous turn.
+//! A *prerequisite* keeps a new task from starting while earlier work may still have effects. A
+//! cleanup waits for the steps of its original task to stop, a retry waits for the cleanups of the
+//! task that it retries, and a turn for those of the previous turn.
 //!
 //! Such a task is a delayed task. Whenever the delay ends, the store checks the
 //! prerequisite, and the task either starts or is delayed again. No notification is involved, so none can

@@ -2,15 +2,7 @@
 //! queue. The record is stored as one JSON column. The `#[serde(rename)]` attributes give the names
 //! under which the fields are stored.
 //!
-//! * A *lane* is one queue. Its tasks need the same capability, and are open to the same workers.
-//! * A worker *claims* a task in order to run it.
-//! * A *turn* is a task that answers one message of a conversation.
-//! * A *steering message* is an extra instruction that the client sends to an open task.
-//! * A *step record* is the stored result of one step of the task's handler.
-//!
-//! A task's *client* is the agent that submitted it, and its *provider* is the agent that runs it.
-//! The *backend* is the application's own server, as opposed to an end user's browser. A turn's
-//! *options* are JSON settings for the handler, which are sent with the chat message.
+//! The *backend* is the application's own server, as opposed to an end user's browser.
 
 use serde::{Deserialize, Serialize};
 

@@ -1,8 +1,6 @@
-//! Builds the queue record of a retry, which is a new task that continues a failed or cancelled
-//! task.
+//! Builds the queue record of a retry.
 //!
-//! The *queue record* contains a task's queue options and queue history. The fields that
-//! `for_retry` copies are documented on [`QueueRecord`].
+//! The fields that `for_retry` copies are documented on [`QueueRecord`].
 
 use super::Task;
 use super::amounts::PAID_METER;

@@ -1,5 +1,4 @@
-//! Applies the sender's tags, token claims and budget to a conversation turn (the task that answers
-//! one chat message).
+//! Applies the sender's tags, token claims and budget to a conversation turn.
 //!
 //! The sender is either an end user or the application's backend. Tags and budgets decide which
 //! limits apply, so an end user must not be able to drop them by editing or regenerating a turn.

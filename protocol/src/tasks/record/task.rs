@@ -1,14 +1,6 @@
 //! The data that is stored for a task, and the properties that are derived from that data.
 //!
-//! * A *direct* task is sent straight to one agent, and has no queue record.
-//! * A *turn* is a task that answers one message of a conversation.
-//! * A *retry* is a new task that continues a failed or cancelled task.
-//! * A *cleanup* is a task that the server starts after another task has ended.
-//! * A *parked* task is waiting for something, and has no worker.
-//!
-//! The *client* is the agent that submitted the task, and the *provider* is the agent that runs it.
-//! A *rule* is an owner's limit on tasks. A turn's *options* are JSON settings for the handler,
-//! which are sent with the message.
+//! A direct task has no queue record.
 
 use std::borrow::Cow;
 

@@ -1,4 +1,4 @@
-//! Finds the sides that take part in a task. A *side* is an owner with all of its agents.
+//! Finds the sides that take part in a task.
 
 use super::queue_record::QueueAudience;
 use super::side::Side;

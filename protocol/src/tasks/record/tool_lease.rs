@@ -1,5 +1,5 @@
-//! Decides which of a user's devices runs the client-side tools of a turn. A *turn* is a task that
-//! answers one chat message. Every device that shows the chat receives the turn's tool calls.
+//! Decides which of a user's devices runs the client-side tools of a turn. Every device that shows
+//! the chat receives the turn's tool calls.
 
 use serde::{Deserialize, Serialize};
 

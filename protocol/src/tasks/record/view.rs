@@ -1,9 +1,4 @@
 //! A task as clients see it.
-//!
-//! A *turn* is a task that answers one chat message. A *hiring* is a request for one specific
-//! agent, which the task carries out. A *trigger* is the incoming message, offer or vote that the
-//! task handles. A *cleanup* is a task that runs after another task has ended. A *rule* is an
-//! owner's limit on tasks. A *parked* task waits without a worker.
 
 use std::collections::BTreeMap;
 

@@ -1,12 +1,10 @@
 //! The things that a task is waiting for: answers, child tasks, events, a time, a rule or a budget.
 //! These waits are stored with the task.
 //!
-//! A waiting task is usually *parked*, which means that it has no worker until it wakes. A
-//! *steering message* is an extra instruction that the client sends to an open task.
+//! A waiting task is usually parked.
 //!
-//! A *rule* is an owner's limit on tasks, such as a concurrency limit. A *turn* is a task that
-//! answers one chat message. The end user may answer a question for `Respondent::Client`. Only the
-//! application that submitted the task may answer a question for the *owner*.
+//! The end user may answer a question for `Respondent::Client`. Only the application that submitted
+//! the task may answer a question for the *owner*.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,9 +1,8 @@
 //! The request with which a worker creates many child tasks at once, and the results that the
 //! worker gets for them.
 //!
-//! A *parked* task waits without a worker. A *rule* is an owner's limit on tasks. A call's *record*
-//! is the parent's stored step for that child. The record is `withdrawn` if the parent stopped
-//! waiting for the child.
+//! A call's *record* is the parent's stored step for that child. The record is `withdrawn` if the
+//! parent stopped waiting for the child.
 
 use serde::{Deserialize, Serialize};
 

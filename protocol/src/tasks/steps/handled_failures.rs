@@ -3,10 +3,9 @@
 //! running the child again. Otherwise, the child could succeed this time, and the handler would
 //! never reach its recorded fallback steps.
 //!
-//! A *record* is the stored result of one operation, and a `Call` record stands for a child task. A
-//! record's `order` is its position in the sequence in which operations ended. Its `began` is the
-//! highest `order` that existed when the operation began. So `b.began >= a.order` means that `b`
-//! began after `a` had ended.
+//! A `Call` step record stands for a child task. A record's `order` is its position in the sequence
+//! in which operations ended. Its `began` is the highest `order` that existed when the operation
+//! began. So `b.began >= a.order` means that `b` began after `a` had ended.
 
 use std::cmp::Reverse;
 use std::collections::{HashMap, HashSet};

@@ -1,6 +1,4 @@
-//! How a task uses its [step records](crate::step_records). A step record stores the result of one
-//! operation of the task's handler. When the handler runs again (a *replay*), it reuses that
-//! result.
+//! How a task uses its [step records](crate::step_records).
 //!
 //! # Layout
 //! * [`versions`] decides which workers may continue a task.
@@ -15,10 +13,9 @@
 //! renew or release the task.
 //!
 //! Storing a chunk never changes the task's queue state. New records affect that state only when an
-//! attempt (one worker's run of the task) ends (`protocol/src/tasks/lifecycle/job/records.rs`). If
-//! more steps have completed, the count that `tries_max` limits is then reset. If the worker's
-//! handler has a higher version than the task, the task adopts that version, and with it that
-//! version's queue.
+//! attempt ends (`protocol/src/tasks/lifecycle/job/records.rs`). If more steps have completed, the
+//! count that `tries_max` limits is then reset. If the worker's handler has a higher version than
+//! the task, the task adopts that version, and with it that version's queue.
 //!
 //! The server does not write an answer or a child's result to the record that waits for it.
 //! Instead, the server adds that outcome and its time whenever the record is read.

@@ -1,6 +1,6 @@
 //! Decides which step records a retry inherits from the failed or cancelled task that it continues.
-//! A step record is the stored result of one operation of the handler. If the retry inherits the
-//! record, the handler reuses the result. Otherwise, the operation runs again.
+//! If the retry inherits a record, the handler reuses the result. Otherwise, the operation runs
+//! again.
 //!
 //! A record's `order` is its position in the sequence in which operations ended. Its `began` is the
 //! highest `order` that existed when the operation began. So `b.began >= a.order` means that `b`

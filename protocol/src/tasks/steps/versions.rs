@@ -1,5 +1,5 @@
-//! Decides which workers may continue a task that has step records, which are the stored results of
-//! its steps. A worker must support the version of the handler that wrote the records.
+//! Decides which workers may continue a task that has step records. A worker must support the
+//! version of the handler that wrote the records.
 
 use serde::Deserialize;
 

@@ -1,8 +1,7 @@
 //! The discovery and analytics topics, as entries of the catalog from which the AsyncAPI document
 //! is generated.
 //!
-//! *Discovery* is the search for agents by capability (a named kind of work), and *presence* is the
-//! list of the agents that are online.
+//! *Discovery* is the search for agents by capability.
 
 use super::schemas::*;
 use super::{TopicEntry, client_request, server_event};

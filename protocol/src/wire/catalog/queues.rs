@@ -1,8 +1,7 @@
 //! The work queue events on agent, user and task topics, as entries of the catalog from which the
 //! AsyncAPI document is generated.
 //!
-//! A *capability* is a named kind of work, and a worker's *slots* are the number of tasks that it
-//! can run at once. A *checkpoint* is state that a worker saves for a later attempt.
+//! A worker's *slots* are the number of tasks that it can run at once.
 
 use super::schemas::*;
 use super::{EventEntry, client_request, server_event};

@@ -1,7 +1,5 @@
 //! The task and conversation requests that an agent sends on its own topic, as entries of the
 //! catalog from which the AsyncAPI document is generated.
-//!
-//! A *turn* is the task that answers one user message in a conversation.
 
 use super::{EventEntry, client_request};
 use crate::wire::topic::event;

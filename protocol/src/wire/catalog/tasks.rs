@@ -1,8 +1,5 @@
 //! The agent, hirer, task and task stream topics, as entries of the catalog from which the AsyncAPI
 //! document is generated. A hirer is a user who gives tasks to agents.
-//!
-//! A task's *client* is the agent that submitted it, and its *provider* is the agent that runs it.
-//! A *chunk* is a small piece of a task's output.
 
 use super::schemas::*;
 use super::{EventEntry, TopicEntry, client_request, queues, requests, server_event};

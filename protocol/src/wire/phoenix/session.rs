@@ -7,8 +7,6 @@
 //!   therefore sent with the join's `join_ref`, instead of as a broadcast.
 //! * In protocol V1, a replaced join gets no `phx_close`. V1 has no `join_ref`, so the client would
 //!   close the new join instead.
-//!
-//! A *chunk* is a small piece of a task's output.
 
 use smol_str::SmolStr;
 

@@ -1,9 +1,6 @@
 //! The WebSocket close codes that this server sends. It never sends 1000, because Phoenix clients
 //! up to 1.8.15 do not reconnect after that code. A node that is shutting down sends 1012, after
 //! which all versions reconnect.
-//!
-//! A *hosted agent* is a long-lived object, such as a chat room, whose code runs in a developer's
-//! process (the *host*).
 
 macro_rules! close_codes {
     ($($name:ident = $number:literal, $meaning:literal;)*) => {

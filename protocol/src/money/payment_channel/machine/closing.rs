@@ -4,9 +4,7 @@
 //! signed starts a notice period, during which the other agent can sign or dispute. A channel also
 //! ends when the operator resolves a dispute, or if it is never accepted.
 //!
-//! A payment channel holds the deposits of two agents: side A, which opened it, and side B. The
-//! *nonce* is the sequence number of the channel's last transfer. A *statement* is the exact text
-//! that an agent signs.
+//! The *nonce* is the sequence number of the channel's last transfer.
 
 use serde_json::json;
 

@@ -1,8 +1,6 @@
 //! The payload that a worker receives when it claims a task.
 //!
-//! A *checkpoint* is JSON that a worker saved so that the next attempt can resume. A *turn* is a
-//! task that answers one message of a conversation. A usage budget can come from the task, from an
-//! ancestor (`budget_task_id`), or from a *rule*, which is an owner's limit on many tasks.
+//! A usage budget can come from the task, from an ancestor (`budget_task_id`), or from a rule.
 
 use serde::Serialize;
 

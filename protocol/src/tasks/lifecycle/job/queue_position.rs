@@ -1,11 +1,7 @@
-//! A job's position in its lane. A lane is the queue for tasks that need the same capability. If an
-//! owner's rule, such as a concurrency limit, does not allow a task to start yet, the task moves to
-//! a separate queue, called a wait lane.
+//! A job's position in its lane.
 //!
-//! A *job* is a task with its queue state. Its `placement` says whether it has a row in the queue
-//! table: `Stored` has a row, `Absent` has none, and `Direct` bypasses the queues. A task *names
-//! its provider* if it is addressed to one agent. A *cleanup* is a task that runs after another
-//! task has ended.
+//! A job's `placement` says whether it has a row in the queue table: `Stored` has a row, `Absent`
+//! has none, and `Direct` bypasses the queues.
 
 use super::{Job, QueuePlacement};
 use crate::base::idempotency::derive_id;

@@ -1,9 +1,8 @@
 //! Keeps a reassignment from repeating work.
 //!
-//! A task's *progress* is its step records and its checkpoint. They may contain secrets, so they stay
-//! only if the task goes to the agent that already has them. Any other agent would start from the
-//! beginning, which the client must ask for. An *undo* is a task that reverses one step after the
-//! step's task has failed or was cancelled.
+//! A task's *progress* is its step records and its checkpoint. They may contain secrets, so they
+//! stay only if the task goes to the agent that already has them. Any other agent would start from
+//! the beginning, which the client must ask for.
 
 use super::Job;
 use crate::base::error_code::{ErrorCode, Refusal};

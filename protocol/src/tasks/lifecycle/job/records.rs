@@ -1,6 +1,5 @@
-//! Updates a job (a task with its queue state) from data that is stored in other tables. That data
-//! consists of the task's step records, which are the stored results of its steps, and the hashes
-//! of older answers to its questions.
+//! Updates a job from data that is stored in other tables. That data consists of the task's step
+//! records and the hashes of older answers to its questions.
 //!
 //! Step records are stored together with output chunks, and storing a chunk does not load the job.
 //! The job is therefore updated from new step records only when an attempt ends.

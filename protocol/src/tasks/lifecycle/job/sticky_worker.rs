@@ -2,8 +2,7 @@
 //! because that process has the task's files. This module remembers that process, and decides how
 //! long the task stays reserved for it.
 //!
-//! A *job* is a task with its queue state, and an *effect* is one change to that state. The effect
-//! `Strike` means that a worker lost or released the task.
+//! The effect `Strike` means that a worker lost or released the task.
 
 use super::{Job, JobSubject};
 use crate::base::ids::AgentId;

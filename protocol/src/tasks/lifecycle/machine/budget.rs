@@ -2,13 +2,10 @@
 //! two kinds of budget.
 //!
 //! * A task's budget covers that task and its descendants. When the budget is spent, those tasks
-//!   are parked, which means that they wait without a worker. They are woken when the budget is
-//!   raised.
+//!   are parked. They are woken when the budget is raised.
 //! * A rule's budget covers all tasks that match the rule. One of the waiting tasks asks for
 //!   approval to raise the budget. The transaction that stores the approval also raises the rule's
 //!   limit.
-//!
-//! A *rule* is an owner's limit on all tasks that have certain tags.
 
 use std::slice;
 

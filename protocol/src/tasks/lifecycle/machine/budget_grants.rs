@@ -1,8 +1,7 @@
 //! Applies the answer to a request for more budget, and resumes the tasks that waited for it.
 //!
-//! A budget limits the usage, such as tokens, of a task and its descendants. A *rule* is an owner's
-//! limit on many tasks, and can have a budget too. When either budget is spent, a task can ask a
-//! yes-or-no question about raising it.
+//! When the budget of a task or of a rule is spent, a task can ask a yes-or-no question about
+//! raising it.
 
 use crate::base::time::Timestamp;
 use crate::tasks::lifecycle::event::JobEffect;

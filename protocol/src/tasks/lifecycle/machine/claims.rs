@@ -1,7 +1,6 @@
-//! Begins, looks up and ends claims. A claim is one worker's exclusive right to run a job.
+//! Begins, looks up and ends claims.
 //!
-//! A *job* is a queue entry, usually a task. A task *names its provider* if it is addressed to one
-//! agent. A *lease* is a claim that expires unless the worker renews it.
+//! A *lease* is a claim that expires unless the worker renews it.
 
 use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::time::Timestamp;

@@ -1,8 +1,6 @@
 //! Ends a job, and builds the error of a job that has run out of tries or time (a dead letter).
 //!
-//! A *job* is a queue entry, usually a task. A *parked* task waits without a worker. A *rule* is an
-//! owner's limit on tasks, which can delay a task or give it a usage budget. A *review period*
-//! delays the worker's payment after the task has completed.
+//! A *review period* delays the worker's payment after the task has completed.
 
 use serde::Serialize;
 

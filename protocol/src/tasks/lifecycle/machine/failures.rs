@@ -1,10 +1,9 @@
-//! Handles attempts that fail or lose their worker. An attempt begins when a worker claims a job. A
-//! job has a limited number of *tries*, and each failed or lost attempt normally uses one try. The
-//! job returns to its queue while it has tries left, and fails otherwise.
+//! Handles attempts that fail or lose their worker. A job has a limited number of tries, and each
+//! failed or lost attempt normally uses one try. The job returns to its queue while it has tries
+//! left, and fails otherwise.
 //!
-//! A *job* is a queue entry, usually a task. A *named provider* is the one agent to which a task is
-//! addressed. To *park* a task is to let it wait without a worker, here for the answers to
-//! questions that it asked its client. A *suspect* is a job that may have crashed its worker.
+//! When this module parks a task, the task waits for the answers to questions that it asked its
+//! client.
 
 use super::{claims, ending, parking};
 use crate::base::backoff::Backoff;

@@ -1,13 +1,7 @@
-//! Applies a signal, which is an internal notification from a related task, the task's conversation
-//! or a rule.
+//! Applies a signal from a related task, the task's conversation or a rule.
 //!
 //! A signal never ends a task. A signal that cancels a task only marks the task, and the task ends
 //! when its timeouts are next applied.
-//!
-//! A *rule* is an owner's limit on tasks. A task that exceeds the limit waits in a separate queue,
-//! called a *wait lane*. A *parked* task waits without a worker until it is woken. A *turn* is a
-//! task that answers one chat message, and a *cleanup* is a task that runs after another task has
-//! ended.
 
 use super::{budget, deadline, parking, questions};
 use crate::base::json::Json;

@@ -1,12 +1,8 @@
 //! Parks and wakes tasks. A parked task has no worker while it waits for an answer, a child task,
 //! an event or a time. When the wait is over, the task returns to its queue.
 //!
-//! A task that one of its owner's rules does not allow to start is not parked. It waits in a
-//! separate queue, called a wait lane.
-//!
-//! A *rule* is a limit on tasks, such as a concurrency limit. A *question* is a task's request for
-//! input from its client. A *steering message* is an extra instruction that the client sends to an
-//! unfinished task.
+//! A task that one of its owner's rules does not allow to start is not parked. It waits in a wait
+//! lane.
 
 use std::collections::HashSet;
 

@@ -4,9 +4,8 @@
 //! needs to watch the root. On a copy, `TaskQuestion::task_id` identifies the descendant that
 //! asked.
 //!
-//! Each question and answer is also written to the task's output stream, as a typed entry called a
-//! *part*. A task that waits for answers is usually *parked*, which means that it has no worker
-//! until it is woken. A *turn* is a task that answers one chat message.
+//! Each question and answer is also written to the task's output stream, as a part. A task that
+//! waits for answers is usually parked.
 
 use super::stream_parts::{self, NO_ATTEMPT};
 use super::{budget_grants, deadline, ending, parking};

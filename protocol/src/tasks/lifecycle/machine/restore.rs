@@ -2,12 +2,8 @@
 //!
 //! A worker may have kept running during the restore. The restored store lacks the output and the
 //! step results that this worker wrote after the backup, so the worker must not continue. Every
-//! claim (a worker's right to run the job) therefore becomes invalid. The job is then held, because
-//! it may have gone on or ended after the backup.
-//!
-//! A *job* is a queue entry, usually a task. A *named provider* is the one agent to which a task is
-//! addressed. In a *handoff*, one agent offers a task to another agent, which must accept it. To
-//! *park* a task is to let it wait without a worker.
+//! claim therefore becomes invalid. The job is then held, because it may have gone on or ended
+//! after the backup.
 
 use super::{claims, ending, holds, parking};
 use crate::base::error_code::{ErrorCode, Refusal};

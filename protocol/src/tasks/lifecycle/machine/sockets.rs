@@ -1,8 +1,8 @@
 //! Tracks the socket that keeps a worker's claim on a job alive. When the socket is lost, the claim
 //! enters a grace period during which the worker may reconnect.
 //!
-//! A *job* is a queue entry, usually a task. The `load` says how many jobs the worker was running
-//! when it was lost. That number later decides whether this job is blamed for a crash.
+//! The `load` says how many jobs the worker was running when it was lost. That number later decides
+//! whether this job is blamed for a crash.
 
 use super::claims;
 use super::failures::{self, EXCLUSION_MS};

@@ -1,4 +1,4 @@
-//! Adds the server's own entries (parts) to a task's output stream, such as questions and answers.
+//! Adds the server's own parts to a task's output stream, such as questions and answers.
 
 use crate::base::json::Json;
 use crate::base::time::Timestamp;

@@ -1,9 +1,7 @@
 //! Applies everything that happens to a job because time has passed: expired leases and questions,
 //! finished sleeps and delays, and the deadline.
 //!
-//! A *job* is a queue entry, usually a task. A *question* is a task's request for input from its
-//! client. A *dead letter* is a job that failed because it ran out of tries or time. To *wake* a
-//! task is to return it to its queue after a wait.
+//! To *wake* a task is to return it to its queue after a wait.
 
 use serde_json::json;
 

@@ -1,13 +1,8 @@
 //! Handles a worker's call about a job, such as a request to renew its claim, wait, complete or
 //! fail.
 //!
-//! Every call first checks and renews the worker's claim, which is the worker's exclusive right to
-//! run the job. The call then performs the requested action, which may *park* the task. A parked
-//! task waits without a worker.
-//!
-//! A *job* is a queue entry, usually a task. A *named provider* is the one agent to which a task is
-//! addressed. A *checkpoint* is JSON from which the next attempt can resume, and a *step record* is
-//! the stored result of one step. A *cleanup* is a task that runs after this task has ended.
+//! Every call first checks and renews the worker's claim. The call then performs the requested
+//! action, which may park the task.
 
 use super::failures::{self, EXCLUSION_MS, TRIES_EXHAUSTED};
 use super::{claims, deadline, ending, holds, parking, questions, restore, stream_parts};

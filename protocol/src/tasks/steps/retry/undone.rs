@@ -1,5 +1,4 @@
-//! Decides which records a retry loses because steps were undone. An *undo* is a task that reverses
-//! one step after the step's task has failed or was cancelled.
+//! Decides which records a retry loses because steps were undone.
 //!
 //! An undone step runs again with a new idempotency key, because the system that it calls would
 //! answer the old key with the effect that was reversed. Whatever began after the step had ended may
