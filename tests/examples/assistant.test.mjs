@@ -10,7 +10,7 @@ import { text } from "node:stream/consumers";
 import { after, before, describe, test } from "node:test";
 import { promisify } from "node:util";
 import axe from "axe-core/axe.min.js";
-import { listen } from "../doors/lib/http.mjs";
+import { listen } from "../protocol-endpoints/lib/http.mjs";
 import { pytest } from "../frameworks/lib/pytest.mjs";
 import { FRAMEWORK_ENV } from "../frameworks/lib/python-env.mjs";
 import { launchBrowser } from "../harness/browser.mjs";

@@ -6,7 +6,7 @@ import { after, before, test } from "node:test";
 import { TaskFailed, Worker } from "muster-agents";
 import { run } from "muster-agents/ai-sdk";
 import { TestServer } from "muster-agents/testing";
-import { MODELS } from "../doors/lib/providers.mjs";
+import { MODELS } from "../protocol-endpoints/lib/providers.mjs";
 import { MockProvider } from "../harness/mock-provider.mjs";
 import { binary, until } from "../harness/server.mjs";
 import { isStepCount, runNatively, z } from "./lib/ai-sdk.mjs";

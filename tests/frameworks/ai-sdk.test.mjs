@@ -18,7 +18,7 @@ import { CONTENT } from "../../sdk/typescript/dist/ai-sdk/context/members.js";
 import { Reach } from "../../sdk/typescript/dist/ai-sdk/context/reach.js";
 import { Tracker } from "../../sdk/typescript/dist/ai-sdk/context/tracker.js";
 import { attemptOf } from "../../sdk/typescript/dist/worker/task.js";
-import { approve, chatAt, endsWith, uiText, uiTools } from "../doors/lib/doors.mjs";
+import { approve, chatAt, endsWith, uiText, uiTools } from "../protocol-endpoints/lib/doors.mjs";
 import { inRepository } from "../harness/manual.mjs";
 import { until } from "../harness/server.mjs";
 import { providerError } from "./lib/agent-patterns.mjs";
@@ -678,7 +678,7 @@ test("version 6 is refused by name", async (t) => {
     t,
     "tests/frameworks/lib/types",
     ["--input-type=module", "-e", code],
-    "tests/doors/node_modules/ai-6",
+    "tests/protocol-endpoints/node_modules/ai-6",
   );
   assert.match(printed, /needs version 7 of the package 'ai'/);
 });

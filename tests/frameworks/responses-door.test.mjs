@@ -3,7 +3,7 @@
 import assert from "node:assert/strict";
 import path from "node:path";
 import { test } from "node:test";
-import { scriptedWorker } from "../doors/lib/worker.mjs";
+import { scriptedWorker } from "../protocol-endpoints/lib/worker.mjs";
 import { onQueues } from "../harness/queues.mjs";
 import { Program, PYTHON } from "../libraries/lib/project.mjs";
 import { FRAMEWORK_ENV } from "./lib/python-env.mjs";

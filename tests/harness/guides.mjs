@@ -69,7 +69,7 @@ export class GuideReader {
     await this.save("package.json", '{ "type": "module" }');
     // Node also looks in the parent folder, so programs find the packages of both.
     await symlink(inRepository("tests/node_modules"), home.file("node_modules"));
-    await symlink(inRepository("tests/doors/node_modules"), path.join(this.folder, "node_modules"));
+    await symlink(inRepository("tests/protocol-endpoints/node_modules"), path.join(this.folder, "node_modules"));
     await writeFile(home.file("node"), `#!/bin/sh\nexec "${NODE.join('" "')}" "$@"\n`, { mode: 0o755 });
     await this.terminal.paste(`exec 2>&1; cd project; PATH="${path.dirname(interpreter("library"))}:$PATH"`);
   }

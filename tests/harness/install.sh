@@ -35,7 +35,7 @@ install_clients_and_tools() {
   if wants rust faults; then install_nextest; fi
   if wants lint; then install_linters; fi
   if wants lint || wants_javascript; then install_npm sdk/typescript tests; fi
-  if wants clients protocols hosted cluster examples browsers scale faults; then install_npm tests/doors; fi
+  if wants clients protocols hosted cluster examples browsers scale faults; then install_npm tests/protocol-endpoints; fi
   if wants hosted cluster examples browsers scale faults; then install_npm tests/projects; fi
   if wants lint browsers; then install_npm examples/{assistant,use-chat}; fi
   if wants browsers; then install_npm tests/front-ends; fi

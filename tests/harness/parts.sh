@@ -12,7 +12,7 @@ files_of() {
       ;;
     protocols)
       lines tests/rest/{http2,hangups,openapi}.test.mjs tests/phoenix/{websocket-frames,longpoll-clients}.test.mjs
-      lines tests/mcp/{sessions,resuming}.test.mjs tests/doors/{mcp-conformance,versions,relay-faults,providers}.test.mjs
+      lines tests/mcp/{sessions,resuming}.test.mjs tests/protocol-endpoints/{mcp-conformance,versions,relay-faults,providers}.test.mjs
       lines tests/streams/{event-source,rates,chunk-lines}.test.mjs tests/{messages/retries,agents/offline-agents}.test.mjs
       lines tests/libraries/channel-patterns.test.mjs
       ;;
@@ -58,14 +58,14 @@ files_of() {
       ;;
     deploy) lines tests/deploy/*.test.mjs | not_in packages ;;
     browsers)
-      lines tests/{console/{pages,oidc-browser},doors/example,examples/assistant,front-ends/pages,projects/chat}.test.mjs
+      lines tests/{console/{pages,oidc-browser},protocol-endpoints/example,examples/assistant,front-ends/pages,projects/chat}.test.mjs
       lines tests/libraries/language-features.test.mjs
       ;;
     scale)
       lines tests/{console/scale,hosted/scale,cluster/joins,bench/peer}.test.mjs
-      lines tests/{doors/attachments,rest/large-documents,phoenix/longpoll-load}.test.mjs
+      lines tests/{protocol-endpoints/attachments,rest/large-documents,phoenix/longpoll-load}.test.mjs
       lines tests/streams/{slow-readers,fan-out}.test.mjs tests/realtime/{large-rooms,untracked-subscribers}.test.mjs
-      lines tests/{doors/random,hosted/limits,phoenix/socket-limits}.test.mjs
+      lines tests/{protocol-endpoints/random,hosted/limits,phoenix/socket-limits}.test.mjs
       lines {,postgres:}tests/tasks/many-undos.test.mjs
       ;;
     faults)

@@ -1,9 +1,9 @@
 // The AI SDK's documented kinds of tools and approvals, as patterns for comparison.mjs.
 
 import assert from "node:assert/strict";
-import { createMCPClient } from "../../doors/node_modules/@ai-sdk/mcp/dist/index.js";
-import { InMemoryTransport } from "../../doors/node_modules/@modelcontextprotocol/sdk/dist/esm/inMemory.js";
-import { McpServer } from "../../doors/node_modules/@modelcontextprotocol/sdk/dist/esm/server/mcp.js";
+import { createMCPClient } from "../../protocol-endpoints/node_modules/@ai-sdk/mcp/dist/index.js";
+import { InMemoryTransport } from "../../protocol-endpoints/node_modules/@modelcontextprotocol/sdk/dist/esm/inMemory.js";
+import { McpServer } from "../../protocol-endpoints/node_modules/@modelcontextprotocol/sdk/dist/esm/server/mcp.js";
 import { call, dynamicTool, newId, say, tool, ToolLoopAgent, toolSearch, z } from "./ai-sdk.mjs";
 
 const PNG = Buffer.from("an image, as far as these tests can tell").toString("base64");

@@ -4,7 +4,7 @@ import { readFile } from "node:fs/promises";
 import path from "node:path";
 import { build } from "esbuild";
 import { Client } from "muster-agents/client";
-import { listen } from "../../doors/lib/http.mjs";
+import { listen } from "../../protocol-endpoints/lib/http.mjs";
 import { codeBlocks } from "../../harness/manual.mjs";
 
 const FOLDER = path.join(import.meta.dirname, "..");

@@ -1,7 +1,7 @@
 // The worker behind both pages. A message's text names what it does.
 
 import { STEP } from "../../harness/conversations.mjs";
-import { scriptedWorker } from "../../doors/lib/worker.mjs";
+import { scriptedWorker } from "../../protocol-endpoints/lib/worker.mjs";
 
 const goingOn = (held) => new Promise((goOn) => held.push(goOn));
 const callOf = (task, name) => ({ type: "tool_call", id: `call-${task.id}`, name, arguments: "{}", done: true });

@@ -2,7 +2,7 @@
 // ../code-blocks.test.mjs describes the format.
 
 const REST = "tests/manual/rest.test.mjs";
-const DOORS = "tests/doors/example.test.mjs";
+const DOORS = "tests/protocol-endpoints/example.test.mjs";
 const EXAMPLES = "tests/manual/examples.test.mjs";
 const FRONT_ENDS = "tests/front-ends/pages.test.mjs";
 const TUTORIAL = "tests/manual/tutorial.test.mjs";

@@ -2,7 +2,7 @@
 // ../code-blocks.test.mjs describes the format.
 
 const HOSTED = "tests/hosted/package.test.mjs";
-const DOORS = "tests/doors/example.test.mjs";
+const DOORS = "tests/protocol-endpoints/example.test.mjs";
 
 export default {
   "docs/hosted-agents.md": [
