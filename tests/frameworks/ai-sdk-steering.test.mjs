@@ -117,6 +117,7 @@ test("a message that a stopped turn did not read reaches the next turn, unless i
   for (const [steering, expected, warnings] of [
     [true, "user: Use tabs.\n\ntwo", []],
     [() => {}, "user: two", ["history_shortened"]],
+    [false, "user: two", ["history_shortened"]],
   ]) {
     async function execute() {
       const { id, signal } = currentTask();
@@ -131,6 +132,24 @@ test("a message that a stopped turn did not read reaches the next turn, unless i
       turn: (world) => world.run(new ToolLoopAgent({ model: world.model, tools }), { steering }),
     });
     assert.equal(promptsOf(world).at(-1).at(-1), expected);
+    assert.deepEqual(codesOf(world.outcomes.at(-1).warnings), warnings);
+  }
+});
+
+test("the message of a turn that was stopped early stays, unless it would skip a check or may have been refused", async () => {
+  for (const [steering, turns, expected, warnings] of [
+    [false, ["stop", "two"], "user: stop\n\ntwo", []],
+    [() => {}, ["stop", "two"], "user: two", ["history_shortened"]],
+    [false, ["stop", "refuse", "two"], "user: two", ["history_shortened"]],
+  ]) {
+    async function turn(world, text, { id, signal }) {
+      if (text === "two") return world.run({ model: world.model }, { steering });
+      if (text === "refuse") throw new Fatal("refused", { clientFault: true });
+      await comparison.server.client.task(id).cancel();
+      if (!signal.aborted) await once(signal, "abort");
+    }
+    const world = await comparison.onMuster({ turns, script: () => say("Done."), turn });
+    assert.deepEqual(promptsOf(world), [[expected]]);
     assert.deepEqual(codesOf(world.outcomes.at(-1).warnings), warnings);
   }
 });

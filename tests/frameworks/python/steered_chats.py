@@ -143,3 +143,41 @@ def check_unread_messages(comparison, answer):
     assert [it["code"] for it in chat.send("go on").warnings] == ["history_shortened"]
     assert chat.prompts[-1][-1] == "user: go on"
     assert MESSAGES[0] not in str(chat.prompts)
+
+    chat = stopped_chat(comparison, answer, False)
+    assert [it["code"] for it in chat.send("go on").warnings] == ["history_shortened"]
+    assert MESSAGES[0] not in str(chat.prompts)
+
+
+def early_stopped_chat(comparison, answer, check):
+    """Returns a chat whose first turn was stopped before anything checked its message."""
+
+    async def stopping(world, task, look, _pay):
+        if task.text == MESSAGES[0]:
+            await asyncio.to_thread(comparison.server.client.task(task.id).cancel)
+            await asyncio.sleep(30)
+        if task.text == "refuse this":
+            raise Fatal("refused", client_fault=True)
+        await answer(world, task, look, check)
+
+    chat = SteeredChat(comparison, stopping, [say("Done.")])
+    with pytest.raises(TaskFailed):
+        chat.send(MESSAGES[0])
+    return chat
+
+
+def check_unchecked_first_message(comparison, answer):
+    """The message of a turn that was stopped early stays, unless it would skip a check or may have been refused."""
+    chat = early_stopped_chat(comparison, answer, False)
+    assert chat.send("go on").warnings == []
+    assert chat.prompts == [["user: Use tabs.\n\ngo on"]]
+
+    chat = early_stopped_chat(comparison, answer, refuse_steering)
+    assert [it["code"] for it in chat.send("go on").warnings] == ["history_shortened"]
+    assert chat.prompts == [["user: go on"]]
+
+    chat = early_stopped_chat(comparison, answer, False)
+    with pytest.raises(TaskFailed, match="refused"):
+        chat.send("refuse this")
+    chat.send("please")
+    assert chat.prompts == [["user: please"]]

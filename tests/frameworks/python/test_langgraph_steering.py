@@ -15,6 +15,7 @@ from steered_chats import (
     check_crashes,
     check_refusal,
     check_retry,
+    early_stopped_chat,
     refuse_steering,
     stopped_chat,
 )
@@ -51,8 +52,30 @@ def test_the_next_turn_gets_the_messages_that_a_stopped_turn_did_not_read(compar
     assert chat.prompts[-1][-1] == f"{STEERED[-1]}\n\ngo on"
 
 
-def test_a_guardrail_refuses_the_unread_messages_once(comparison):
-    chat = stopped_chat(comparison, answer_checked, refuse_steering)
+def test_the_message_of_a_turn_that_was_stopped_early_joins_the_next_one(comparison):
+    chat = early_stopped_chat(comparison, answer_checked, lambda _text: None)
+    chat.send("go on")
+    assert chat.prompts == [["user: Use tabs.\n\ngo on"]]
+
+
+def test_a_message_that_led_to_a_question_does_not_join_the_next_one(comparison):
+    def ask(state):
+        if state["messages"][-1].text == "pay":
+            interrupt({"approve": "Go on?"})
+
+    async def asking(world, task, _look, _pay):
+        await run(task, sequence(ask=ask, answer=answering(model_of(world))).compile())
+
+    chat = SteeredChat(comparison, asking, [say("Done.")])
+    with pytest.raises(AssertionError, match="answer"):
+        chat.server.run("agent", "pay", conversation=chat.name, answers=[])
+    chat.send("hello")
+    assert chat.prompts[-1][-1] == "user: hello"
+
+
+@pytest.mark.parametrize("stopped", [stopped_chat, early_stopped_chat])
+def test_a_guardrail_refuses_the_unchecked_messages_once(comparison, stopped):
+    chat = stopped(comparison, answer_checked, refuse_steering)
     with pytest.raises(TaskFailed, match="refused"):
         chat.send("go on")
     chat.send("please")

@@ -15,6 +15,7 @@ from steered_chats import (
     check_crashes,
     check_refusal,
     check_retry,
+    check_unchecked_first_message,
     check_unread_messages,
     stopped_chat,
 )
@@ -95,7 +96,7 @@ def test_a_handoffs_filter_gets_the_messages(comparison, place):
         assert chat.prompts[-1].count(STEERED[-1]) == (place == "sdk")
 
 
-@pytest.mark.parametrize("case", [check_refusal, check_unread_messages])
+@pytest.mark.parametrize("case", [check_refusal, check_unread_messages, check_unchecked_first_message])
 def test_no_message_gets_past_a_check(comparison, case):
     def answer_checked(world, task, look, check):
         return run(

@@ -6,7 +6,14 @@ import pytest
 from pydantic_ai import Agent, Tool
 from pydantic_ai.models.test import TestModel as FixedModel
 from pydantic_ai_patterns import model
-from steered_chats import SteeredChat, check_crashes, check_refusal, check_retry, check_unread_messages
+from steered_chats import (
+    SteeredChat,
+    check_crashes,
+    check_refusal,
+    check_retry,
+    check_unchecked_first_message,
+    check_unread_messages,
+)
 
 from muster_agents import Worker
 from muster_agents.pydantic_ai import run
@@ -48,7 +55,7 @@ def test_a_late_message_outside_a_conversation_causes_a_warning_unless_the_handl
         assert [warning["code"] for warning in task.get("warnings", ())] == codes
 
 
-@pytest.mark.parametrize("case", [check_refusal, check_unread_messages])
+@pytest.mark.parametrize("case", [check_refusal, check_unread_messages, check_unchecked_first_message])
 def test_no_message_gets_past_a_check(comparison, case):
     def answer_checked(world, task, look, check):
         return run(task, Agent(model(world), tools=[look]), steering=check)

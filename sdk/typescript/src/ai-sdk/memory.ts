@@ -98,7 +98,7 @@ export async function readMessages(
   const later =
     inputMessages ??
     withUniqueCallIds(
-      messagesOf(await readHistory(attempt, { after: upto }, attachments, (turn) => withoutRefused(attempt, turn))),
+      messagesOf(await readHistory(attempt, { after: upto }, attachments, (turns) => withoutRefused(attempt, turns))),
       savedMessages,
     );
   const earlier = await withFiles(attachments, savedMessages, files, () => attempt.warn("history_shortened"));

@@ -7,6 +7,9 @@
 //
 // If that error comes after an answer, the application may have refused a steering message. So the turn keeps its first
 // message, and loses its steering messages.
+//
+// A cancelled turn may have unchecked messages: its unread steering messages, and its first message if it wrote no
+// answer.
 
 import { SYSTEM_ROLES } from "../client/history/normalization.js";
 import { fieldsAt } from "../client/history/reasoning.js";
@@ -19,12 +22,31 @@ import type { Attempt } from "../worker/attempt/attempt.js";
  */
 const LIBRARY_ERROR_ENDINGS = ["would end after the deadline that the task's caller has set", ", or negotiate a deal"];
 
-/** Hides the refused messages. If the handler checks steering messages, also hides those that it never read. */
-export function withoutRefused(attempt: Attempt, turn: Turn): Turn {
-  if (!failedByRefusal(turn)) return attempt.hasSteeringCheck ? withoutUnread(attempt, turn) : turn;
+/** Hides the refused messages, and the unchecked ones that would skip a check or may have caused a refusal. */
+export function withoutRefused(attempt: Attempt, turns: Turn[]): Turn[] {
+  // A handler without steering expects to have seen every message.
+  const hidesUnread = attempt.hasSteeringCheck || !attempt.hasSteeredAgent;
+  const result: Turn[] = [];
+  // Unchecked messages are joined to the next one, so a guardrail refuses them together.
+  let precedesRefusal = false;
+  for (const turn of turns.toReversed()) {
+    const hasAnswer = turn.parts.some(({ type }) => type === "text" || type === "tool_call");
+    if (failedByRefusal(turn)) {
+      result.push(hasAnswer ? withoutSteering(turn) : withoutMessage(turn));
+      precedesRefusal = !hasAnswer;
+    } else if (turn.status === "cancelled" && !hasAnswer && (precedesRefusal || attempt.hasSteeringCheck)) {
+      attempt.warn("history_shortened");
+      result.push(withoutMessage(turn));
+    } else {
+      result.push(precedesRefusal || hidesUnread ? withoutUnread(attempt, turn) : turn);
+      precedesRefusal = false;
+    }
+  }
+  return result.reverse();
+}
 
-  const hasAnswer = turn.parts.some(({ type }) => type === "text" || type === "tool_call");
-  return hasAnswer ? { ...turn, parts: turn.parts.filter(({ type }) => type !== "message") } : withoutMessage(turn);
+function withoutSteering(turn: Turn): Turn {
+  return { ...turn, parts: turn.parts.filter(({ type }) => type !== "message") };
 }
 
 /** Hides the steering messages that a turn had not read when it was cancelled. */

@@ -635,21 +635,21 @@ export function attachmentsOf(attempt: Attempt, options?: HistoryFiles): Attachm
 }
 
 /**
- * `editTurn` runs before the files are loaded, so the files that it removes use none of the size limit.
+ * `editTurns` runs before the files are loaded, so the files that it removes use none of the size limit.
  * @internal
  */
 export async function readHistory(
   attempt: Attempt,
   { after, last }: { after?: string | undefined; last?: number | undefined },
   attachments: Attachments,
-  editTurn = (turn: Turn): Turn => turn,
+  editTurns = (turns: Turn[]): Turn[] => turns,
 ): Promise<History> {
   const { api } = attempt;
   const { id } = attempt.task;
   const bounds = { ...(after && { after }), ...(last !== undefined && { last: String(last) }) };
   const query = new URLSearchParams({ ...bounds, ...attachments.query });
   const storedTurns = await api.turns(`${pathOf("tasks", id)}/history?${String(query)}`);
-  const turns = await attachments.loadTurns(storedTurns.map(editTurn));
+  const turns = await attachments.loadTurns(editTurns(storedTurns));
   const history = historyOf(
     turns.map((turn) => (turn.id === id ? { ...turn, parts: [] } : turn)),
     attachments.format,

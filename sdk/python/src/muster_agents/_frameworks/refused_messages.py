@@ -8,6 +8,9 @@ A turn counts as *refused* if it wrote no answer, and the application failed it 
 
 If that error comes after an answer, the application may have refused a steering message. So the turn keeps its first
 message, and loses its steering messages.
+
+A cancelled turn may have *unchecked* messages: its unread steering messages, and its first message if it wrote no
+answer.
 """
 
 from .._attempt.attempt import Attempt
@@ -41,11 +44,30 @@ def failed_by_refusal(turn: Turn) -> bool:
     return bool(object_at(error, "details").get("client_fault")) and not is_from_library
 
 
-def without_refused(attempt: Attempt, turns: list[Turn]) -> list[Turn]:
-    """Hides the refused messages. If the handler checks steering messages, also hides those that it never read."""
-    if attempt.has_steering_check:
-        turns = [without_unread(attempt, turn) for turn in turns]
-    return [_without_refused_message(turn) if failed_by_refusal(turn) else turn for turn in turns]
+def was_cancelled_early(turn: Turn) -> bool:
+    return turn.get("status") == "cancelled" and not has_answer(turn)
+
+
+def without_refused(attempt: Attempt, turns: list[Turn], *, keeps_unread: bool = False) -> list[Turn]:
+    """Hides the refused messages, and the unchecked ones that would skip a check or may have caused a refusal.
+
+    A handler without steering expects to have seen every message, so it gets unread ones only with `keeps_unread`.
+    """
+    hides_unread = attempt.has_steering_check or not (attempt.has_steered_agent or keeps_unread)
+    result: list[Turn] = []
+    # Unchecked messages are joined to the next one, so a guardrail refuses them together.
+    precedes_refusal = False
+    for turn in reversed(turns):
+        if failed_by_refusal(turn):
+            result.append(_without_refused_message(turn))
+            precedes_refusal = not has_answer(turn)
+        elif was_cancelled_early(turn) and (precedes_refusal or attempt.has_steering_check):
+            attempt.warn("history_shortened")
+            result.append(without_message(turn))
+        else:
+            result.append(without_unread(attempt, turn) if precedes_refusal or hides_unread else turn)
+            precedes_refusal = False
+    return result[::-1]
 
 
 def without_unread(attempt: Attempt, turn: Turn) -> Turn:

@@ -19,7 +19,7 @@ from langgraph.pregel import Pregel
 from .._attempt.attempt import Attempt
 from .._attempt.new_mistakes import fail_if_new
 from .._frameworks.memories import log_missing_memory, reject_nested_memory
-from .._frameworks.refused_messages import failed_by_refusal, is_answer, without_refused
+from .._frameworks.refused_messages import failed_by_refusal, is_answer, was_cancelled_early, without_refused
 from .._frameworks.state_files import StateFiles
 from .._messages.exchanges import NO_MESSAGE
 from .._messages.history import History, openai_file, without_message
@@ -246,14 +246,14 @@ def _failed_by_blocking(turn: Turn) -> bool:
 
 def _input_turns(attempt: Attempt, turns: list[Turn]) -> list[Turn]:
     """Hides the messages that the application has refused, or that have failed in `PIIMiddleware`."""
-    turns = without_refused(attempt, turns)
-    return _with_steering_moved(
+    turns = without_refused(attempt, turns, keeps_unread=True)
+    return _with_unchecked_moved(
         [without_message(turn) if _failed_by_blocking(turn) else turn for turn in turns]
     )
 
 
-def _with_steering_moved(turns: list[Turn]) -> list[Turn]:
-    """Joins the unanswered steering messages of unfinished turns to the message of the next turn that counts.
+def _with_unchecked_moved(turns: list[Turn]) -> list[Turn]:
+    """Joins the unchecked messages of unfinished turns to the message of the next turn that counts.
 
     A graph's guardrail checks the last message, and may not have seen these yet. If it refuses the joined message,
     they are hidden with it.
@@ -268,6 +268,9 @@ def _with_steering_moved(turns: list[Turn]) -> list[Turn]:
             result.append({**turn, "context": [*(turn["context"] or []), *waiting]})
             waiting = []
         else:
+            if turn["message"] and was_cancelled_early(turn):
+                waiting.append({"role": "user", "parts": turn["message"]["parts"]})
+                turn = {**turn, "message": None}
             unanswered = _unanswered_steering(turn)
             result.append({**turn, "parts": [part for part in turn["parts"] if part not in unanswered]})
             waiting += [{"role": "user", "parts": [part]} for part in unanswered]

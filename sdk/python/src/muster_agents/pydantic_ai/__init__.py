@@ -165,6 +165,7 @@ async def _run_recorded(
     # or the agent would be named after this function's parameter.
     options = {"deps": task, "infer_name": False, **options}
     options["capabilities"] = list(options.get("capabilities") or ())
+    task._attempt.has_steered_agent |= bool(steering)
     task._attempt.has_steering_check |= callable(steering)
     files = new_state_files(task)
     saved_memory = None if memory is None else SavedMemory(task, memory)

@@ -18,9 +18,6 @@ class Steering(AbstractCapability[Any]):
     steps: Steps
     option: SteeringOption
 
-    def __post_init__(self) -> None:
-        self.steps.task._attempt.has_steered_agent = True
-
     async def before_node_run(self, ctx: RunContext[Any], *, node: Any) -> Any:
         """This hook runs before history processors and request hooks, so that they see the message too."""
         if isinstance(node, ModelRequestNode):
