@@ -260,7 +260,9 @@ class RecordedPath:
 
         def is_since(record: Record) -> bool:
             # A retry inherits the revisions, but not the numbers of the attempts.
-            is_later_attempt = rerun["status"] == "pending" or record.get("attempt", 0) > rerun.get("attempt", 0)
+            is_later_attempt = rerun["status"] == "pending" or record.get("attempt", 0) > rerun.get(
+                "attempt", 0
+            )
             return is_later_attempt and record["revision"] > rerun["revision"]
 
         def is_other_item(record: Record) -> bool:
