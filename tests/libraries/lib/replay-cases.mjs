@@ -578,22 +578,21 @@ export const HOLD_CASES = {
 
   async "nor does it if the replacement is a race or an open child, or if a map or a retry is involved"(projects) {
     const project = await projects.fresh();
-    const charge = (fault) => noting("charge", ["once", fault[0], [fault]]);
-    const [declined, firstTry] = [charge(["fatal", "no"]), charge(["retry", 0])];
-    const old = await project.worker();
-    const failed = await Promise.all(
-      [declined, ["map", [[declined]], 1]].map((first) =>
-        project.submit([["byRelease", [first], [noting("pay")]], WAIT], { tries_max: 1 }),
-      ),
-    );
-    await Promise.all(failed.map(failureOf));
+    const firstTry = noting("charge", ["first", [["retry", 0]]]);
+    const endless = [["receive", "never"]];
+    const old = await project.worker(ONE_SLOT);
+    const replaced = (first) => project.submit([["byRelease", [first], [noting("pay")]], WAIT]);
+    const failed = await replaced(noting("charge", ["fatal", "no"]));
+    const cancelled = await replaced(["map", [endless], 1]);
+    await Promise.all([failureOf(failed), project.parked(cancelled)]);
+    await cancelled.cancel();
     await old.kill("SIGTERM");
 
     const deployed = await project.worker({ ...ONE_SLOT, ...NEW_RELEASE });
     const replacedBy = (other) => project.submit([["byRelease", [firstTry], [["first", [firstTry], [other]]]], WAIT]);
     const raced = await replacedBy(timed(noting("pay")));
-    const calling = await replacedBy(["all", [["call", "script", [["receive", "never"]]]], [WAIT]]);
-    const [retried, mapped] = await Promise.all(failed.map((task) => task.retry()));
+    const calling = await replacedBy(["all", [["call", "script", endless]], [WAIT]]);
+    const [retried, mapped] = [await failed.retry(), await cancelled.retry()];
     for (const task of [raced, calling, retried, mapped]) await parkedAtWait(project, task);
     await retried.cancel();
     await deployed.kill("SIGTERM");
