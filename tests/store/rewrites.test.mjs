@@ -71,6 +71,17 @@ async function saveProgress() {
     ON CONFLICT (task) DO NOTHING`);
 }
 
+/** Stores facts that only JSON documents had. */
+async function storeFacts() {
+  const { client, provider } = files.parties;
+  const state = json({ cancellation: ["2027-01-01T00:00:00Z", {}], claim: { socket: 7 } });
+  await store.sql(`UPDATE work SET phase = 'claimed', state = ${state} WHERE id = ${id(other)}`);
+  await store.sql(`UPDATE agents SET visible_to = ${json([client.id])} WHERE id = ${id(provider)}`);
+  await store.sql(`UPDATE negotiations SET status = 'open', client = ${id(client)}, provider = ${id(provider)},
+    offers = ${json([{ agent_id: client.id }])}`);
+  await store.sql(`UPDATE teams SET body = ${json({ created_with: 9 })}`);
+}
+
 async function addWebhookRows() {
   const columns = (await store.sql(otherWebhookColumnsQuery())).split("\n").join(", ");
   for (const [number, days] of [
@@ -99,6 +110,7 @@ before(async () => {
   await mentionFiles();
   await failTasks();
   await saveProgress();
+  await storeFacts();
   await addWebhookRows();
 
   teamTerms = await store.sql("SELECT term FROM team_terms ORDER BY term");
@@ -137,6 +149,18 @@ test("a public task that has progress stays with the owner of its last worker", 
   const [owner] = await select("owner", `agents WHERE id = ${id(failed.stranger)}`);
   const record = JSON.parse(await store.sql(`SELECT queue FROM tasks WHERE id = ${id(other)}`));
   assert.deepEqual(record.progress_owner, { agent: failed.stranger.id, owner: owner.id });
+});
+
+test("the facts that queries test are copied out of the documents", async () => {
+  const { client, provider } = files.parties;
+  const hasWorkers = 1 << 8;
+  assert.equal(await count(`tasks WHERE id = ${id(other)} AND flags = ${hasWorkers}`), 1);
+  assert.notEqual(await count(`task_tags WHERE task = ${id(other)}`), 0);
+  assert.equal(await count(`work WHERE id = ${id(other)} AND is_cancelling AND socket = 7`), 1);
+  assert.equal(await count(`work WHERE id = ${id(files.turn)} AND NOT is_cancelling AND socket IS NULL`), 1);
+  assert.equal(await count(`agent_viewers WHERE agent = ${id(provider)} AND viewer = ${id(client)}`), 1);
+  assert.notEqual(await count("negotiations WHERE client_has_offered AND NOT provider_has_offered"), 0);
+  assert.notEqual(await count("teams WHERE create_key = 9"), 0);
 });
 
 test("a webhook loses its expiry time, and stays off if that time has passed", async () => {

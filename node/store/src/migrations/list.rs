@@ -191,8 +191,9 @@ pub(super) const STORE_MIGRATIONS: &[Migration] = &[
     stopping!("97_descendant_undos"),
     stopping!("98_queried_facts"),
     rewrite("task_flags", &rewrites::task_flags::REWRITE),
-    rewrite("cancelling_jobs", &rewrites::queried_facts::OF_JOBS),
+    rewrite("job_facts", &rewrites::queried_facts::OF_JOBS),
     rewrite("own_offers", &rewrites::queried_facts::OF_NEGOTIATIONS),
+    rewrite("team_keys", &rewrites::queried_facts::OF_TEAMS),
     rewrite("agent_viewers", &rewrites::queried_facts::OF_AGENTS),
 ];
 

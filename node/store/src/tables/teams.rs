@@ -36,7 +36,7 @@ pub async fn create(sql: &Sql<'_>, team: &Team, teams_max: usize) -> Result<(), 
         return Err(StoreError::LimitReached.into());
     }
 
-    let insert = "INSERT INTO teams (id, owner, version, due_at, body) VALUES (?1, ?2, ?3, ?4, ?5)";
+    let insert = "INSERT INTO teams (id, owner, version, due_at, create_key, body) VALUES (?1, ?2, ?3, ?4, ?5, ?6)";
     sql.execute(
         insert,
         &values![
@@ -44,6 +44,7 @@ pub async fn create(sql: &Sql<'_>, team: &Team, teams_max: usize) -> Result<(), 
             team.owner,
             team.version,
             team.due_at(),
+            team.create_key_hash.map(u64::cast_signed),
             Json::from_value(team)
         ],
     )
@@ -368,13 +369,11 @@ impl Store {
         since: Timestamp,
     ) -> StoreResult<Option<Team>> {
         // An owner has a bounded number of teams, so the search needs no index.
-        let query = "SELECT body FROM teams WHERE owner = ?1 AND id >= ?2";
+        let query =
+            "SELECT body FROM teams WHERE owner = ?1 AND id >= ?2 AND create_key = ?3 LIMIT 1";
         self.read(transaction!(|sql| {
-            let values = values![owner, TeamId::new(since, [0; 10])];
-            let teams: Vec<Team> = sql.many(query, &values, |row| row.document()).await?;
-            Ok(teams
-                .into_iter()
-                .find(|team| team.create_key_hash == Some(key)))
+            let values = values![owner, TeamId::new(since, [0; 10]), key.cast_signed()];
+            sql.optional(query, &values, |row| row.document()).await
         }))
         .await
     }

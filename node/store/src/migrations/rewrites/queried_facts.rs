@@ -1,4 +1,5 @@
-//! Copies facts from the JSON documents of jobs, negotiations and agents to where queries test them.
+//! Copies facts from the JSON documents of jobs, negotiations, teams and agents to where queries
+//! test them.
 
 use muster_protocol::base::ids::AgentId;
 use muster_protocol::base::json::Json;
@@ -10,7 +11,7 @@ use crate::sql::{Row, Sql, Value, values};
 
 pub const OF_JOBS: Rewrite = Rewrite {
     rows: "work",
-    batch: |sql, after| Box::pin(cancellations(sql, after)),
+    batch: |sql, after| Box::pin(jobs(sql, after)),
 };
 
 pub const OF_NEGOTIATIONS: Rewrite = Rewrite {
@@ -18,26 +19,57 @@ pub const OF_NEGOTIATIONS: Rewrite = Rewrite {
     batch: |sql, after| Box::pin(offers(sql, after)),
 };
 
+pub const OF_TEAMS: Rewrite = Rewrite {
+    rows: "teams",
+    batch: |sql, after| Box::pin(team_keys(sql, after)),
+};
+
 pub const OF_AGENTS: Rewrite = Rewrite {
     rows: "agents WHERE visible_to NOT IN ('everybody', 'owner')",
     batch: |sql, after| Box::pin(viewers(sql, after)),
 };
 
-async fn cancellations(sql: &Sql<'_>, after: &[u8]) -> BatchResult {
+async fn jobs(sql: &Sql<'_>, after: &[u8]) -> BatchResult {
     let ids = next_ids(sql, "work", "true", after).await?;
-    let id_if_cancelling = |row: &mut Row<'_>| {
+    let read_update = |row: &mut Row<'_>| {
         let id: [u8; 16] = row.take()?;
+        let is_claimed: bool = row.take()?;
         let state = JsonObject::parse(row.cell()?.bytes()).unwrap_or_default();
-        Ok(state.get::<Vec<Json>>("cancellation").map(|_| id))
+        let is_cancelling = state.get::<Vec<Json>>("cancellation").is_some();
+        let claim = state.get::<JsonObject>("claim").filter(|_| is_claimed);
+        let socket = claim
+            .and_then(|claim| claim.get("socket"))
+            .map(u64::cast_signed);
+        let has_facts = is_cancelling || socket.is_some();
+        Ok(has_facts.then(|| Vec::from(values![id, is_cancelling, socket])))
     };
-    let query = "SELECT id, state FROM work WHERE id = ANY(?1)";
-    let found = sql
-        .many(query, &[Value::Ids(ids.clone())], id_if_cancelling)
+    let query = "SELECT id, phase = 'claimed', state FROM work WHERE id = ANY(?1)";
+    let rows = sql
+        .many(query, &[Value::Ids(ids.clone())], read_update)
         .await?;
 
-    let cancelling = Value::Ids(found.into_iter().flatten().collect());
-    let update = "UPDATE work SET is_cancelling = true WHERE id = ANY(?1)";
-    sql.execute(update, &[cancelling]).await?;
+    let update = "UPDATE work SET is_cancelling = ?2, socket = ?3 WHERE id IN (?1)";
+    sql.execute_for_each(update, &Vec::from_iter(rows.into_iter().flatten()))
+        .await?;
+    Ok(Batch::of_ids(&ids))
+}
+
+async fn team_keys(sql: &Sql<'_>, after: &[u8]) -> BatchResult {
+    let ids = next_ids(sql, "teams", "true", after).await?;
+    let read_update = |row: &mut Row<'_>| {
+        let id: [u8; 16] = row.take()?;
+        let team = JsonObject::parse(row.cell()?.bytes()).unwrap_or_default();
+        let key: Option<u64> = team.get("created_with");
+        Ok(key.map(|key| Vec::from(values![id, key.cast_signed()])))
+    };
+    let query = "SELECT id, body FROM teams WHERE id = ANY(?1)";
+    let rows = sql
+        .many(query, &[Value::Ids(ids.clone())], read_update)
+        .await?;
+
+    let update = "UPDATE teams SET create_key = ?2 WHERE id IN (?1)";
+    sql.execute_for_each(update, &Vec::from_iter(rows.into_iter().flatten()))
+        .await?;
     Ok(Batch::of_ids(&ids))
 }
 

@@ -89,7 +89,13 @@ async fn next_team(
     // Votes are stored only in the team's document, so no index can find them.
     let teams_with_votes = "SELECT body FROM teams WHERE due_at > 0";
     let read_opener = |row: &mut Row<'_>| {
-        let team: Team = row.document()?;
+        // Another owner's damaged team must not block the erasure.
+        let team = row
+            .cell()?
+            .document_or_report(Damage::somewhere_in("teams"))?;
+        let Some(team): Option<Team> = team else {
+            return Ok(None);
+        };
         let mut openers = team.votes.iter().map(|vote| vote.opened_by);
         let opener = openers.find(|opener| agents.contains(opener.as_bytes()));
         Ok(opener.map(|opener| (team.id, opener)))
