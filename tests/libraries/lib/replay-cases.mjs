@@ -99,6 +99,21 @@ export const REPLAY_CASES = {
     assert.deepEqual(project.notes(task), ["fallback"]);
   },
 
+  async "a retry of unchanged code takes no later work for a replacement"(projects) {
+    const project = await projects.withWorker(ONE_SLOT);
+    const child = ["call", "script", [step("enrich", ["once", "enrich", [["fatal", "no"]]])]];
+    const handled = await project.submit([
+      ["catch", [child], []],
+      ["first", [["retry", 0]]],
+      noting("save"),
+      noting("ship", ["once", "closed", [["fatal", "closed"]]]),
+    ]);
+    await failureOf(handled);
+    const retry = await handled.retry();
+    await retry.result();
+    assert.deepEqual(project.notes(handled, retry), ["save", "ship", "ship"]);
+  },
+
   async "a retry whose child succeeds need not reach the notification of the child's failure"(projects) {
     const project = await projects.withWorker();
     const notify = ["stepWith", { name: "notify", reversesNothing: true }, [["note", "notify"]]];

@@ -7,6 +7,7 @@ use muster_protocol::base::json::Json;
 use muster_protocol::teams::{Team, Vote};
 
 use super::id_list_parameter;
+use crate::damage::Damage;
 use crate::sql::pages::saturating_i64;
 use crate::sql::{Row, Sql, SqlFailure, Value, values};
 use crate::tables::deals::waits;

@@ -263,7 +263,9 @@ class RecordedPath:
             is_later_attempt = rerun["status"] == "pending" or record.get("attempt", 0) > rerun.get(
                 "attempt", 0
             )
-            return is_later_attempt and record["revision"] > rerun["revision"]
+            return (
+                is_later_attempt and record["revision"] > rerun["revision"] and record["status"] != "pending"
+            )
 
         def is_other_item(record: Record) -> bool:
             return record["name"] == rerun["name"] and record.get("digest") != rerun.get("digest")

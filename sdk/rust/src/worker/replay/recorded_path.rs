@@ -291,7 +291,10 @@ impl RecordedPath {
 
         // A retry inherits the revisions, but not the numbers of the attempts.
         let is_since = |record: &Record| {
-            (is_pending || record.attempt > rerun.attempt) && record.revision > rerun.revision
+            let is_later_attempt = is_pending || record.attempt > rerun.attempt;
+            is_later_attempt
+                && record.revision > rerun.revision
+                && record.status != RecordStatus::Pending
         };
         let is_other_item =
             |record: &Record| record.name == rerun.name && record.digest != rerun.digest;

@@ -180,7 +180,9 @@ export class RecordedPath {
 
     // A retry inherits the revisions, but not the numbers of the attempts.
     const isSince = (record: StepRecord): boolean =>
-      (status === "pending" || (record.attempt ?? 0) > attempt) && record.revision > revision;
+      (status === "pending" || (record.attempt ?? 0) > attempt) &&
+      record.revision > revision &&
+      record.status !== "pending";
     const isOtherItem = (record: StepRecord): boolean => record.name === name && record.digest !== digest;
     const unreached = [...this.#unreachedEffects.values(), ...this.#otherEffects.values()];
     return unreached.filter((record) => isSince(record) && !isOtherItem(record));

@@ -44,7 +44,12 @@ pub async fn copy(
     // Reset the steps that must run again. If a step had started a child task, save the child's id
     // in `former_child`, so that the step can continue the same child. The id was written by a
     // worker and cannot be trusted, so it is not saved if it names another task's child.
+    //
+    // A library takes work with a higher revision for what other code has done in a step's place.
+    // So only a step that was already waiting to run again keeps its revision.
     let reopen = "UPDATE steps SET status = 'pending', tries = 0, ended_at = NULL, end_order = NULL, output = NULL, result = NULL,
+            revision = CASE WHEN status = 'pending' OR status = 'failed' AND kind <> 'call' THEN revision
+                ELSE (SELECT max(s.revision) FROM steps s WHERE s.task = ?1) END,
             former_child = CASE WHEN child IS NULL OR child = former_child THEN former_child
                 WHEN NOT EXISTS (SELECT 1 FROM tasks c WHERE c.id = steps.child AND coalesce(c.parent, c.id) <> ?2) THEN child
             ELSE former_child END,
