@@ -138,20 +138,41 @@ test("a message that a stopped turn did not read reaches the next turn, unless i
 
 test("the message of a turn that was stopped early stays, unless it would skip a check or may have been refused", async () => {
   for (const [steering, turns, expected, warnings] of [
-    [false, ["stop", "two"], "user: stop\n\ntwo", []],
-    [() => {}, ["stop", "two"], "user: two", ["history_shortened"]],
-    [false, ["stop", "refuse", "two"], "user: two", ["history_shortened"]],
+    [false, ["stop", "two"], ["user: stop\n\ntwo"], []],
+    [() => {}, ["stop", "two"], ["user: two"], ["history_shortened"]],
+    [false, ["stop", "refuse", "two"], ["user: two"], ["history_shortened"]],
+    [
+      false,
+      ["stop", "fail", "refuse", "two"],
+      ["user: fail", "assistant: [No answer]", "user: two"],
+      ["history_shortened"],
+    ],
   ]) {
     async function turn(world, text, { id, signal }) {
       if (text === "two") return world.run({ model: world.model }, { steering });
       if (text === "refuse") throw new Fatal("refused", { clientFault: true });
+      if (text === "fail") throw new Fatal("broken");
       await comparison.server.client.task(id).cancel();
       if (!signal.aborted) await once(signal, "abort");
     }
     const world = await comparison.onMuster({ turns, script: () => say("Done."), turn });
-    assert.deepEqual(promptsOf(world), [[expected]]);
+    assert.deepEqual(promptsOf(world), [expected]);
     assert.deepEqual(codesOf(world.outcomes.at(-1).warnings), warnings);
   }
+});
+
+test("imported messages stay when their turn is stopped early, because a check never sees them", async () => {
+  async function turn(world, text, { id, signal }) {
+    if (text === "two") return world.run({ model: world.model }, { steering: () => {} });
+    await comparison.server.client.task(id).cancel();
+    if (!signal.aborted) await once(signal, "abort");
+  }
+  const world = comparison.open({ script: () => say("Done."), turn });
+  const conversation = world.name;
+  const context = ["user", "assistant"].map((role) => ({ role, parts: [{ type: "text", text: "Hi." }] }));
+  await assert.rejects(comparison.server.run("agent", "stop", { conversation, context }), /cancel/);
+  await comparison.server.run("agent", "two", { conversation });
+  assert.deepEqual(promptsOf(world), [["user: Hi.", "assistant: Hi.", "user: two"]]);
 });
 
 test("a later turn hides a steering message that the handler read and refused after an answer", async () => {

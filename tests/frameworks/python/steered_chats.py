@@ -52,8 +52,10 @@ class SteeredChat:
 
         await self._answer(world, task, look, pay)
 
-    def send(self, text):
-        return self.server.run("agent", text, conversation=self.name, tries_max=1, answers=lambda _: True)
+    def send(self, text, **options):
+        return self.server.run(
+            "agent", text, conversation=self.name, tries_max=1, answers=lambda _: True, **options
+        )
 
     def turns(self):
         return self.server.client.conversation(self.name).turns()
@@ -149,20 +151,22 @@ def check_unread_messages(comparison, answer):
     assert MESSAGES[0] not in str(chat.prompts)
 
 
-def early_stopped_chat(comparison, answer, check):
+def early_stopped_chat(comparison, answer, check, text=MESSAGES[0], **options):
     """Returns a chat whose first turn was stopped before anything checked its message."""
 
     async def stopping(world, task, look, _pay):
-        if task.text == MESSAGES[0]:
+        if task.text == text:
             await asyncio.to_thread(comparison.server.client.task(task.id).cancel)
             await asyncio.sleep(30)
         if task.text == "refuse this":
             raise Fatal("refused", client_fault=True)
+        if task.text == "fail":
+            raise Fatal("broken")
         await answer(world, task, look, check)
 
     chat = SteeredChat(comparison, stopping, [say("Done.")])
     with pytest.raises(TaskFailed):
-        chat.send(MESSAGES[0])
+        chat.send(text, **options)
     return chat
 
 
@@ -181,3 +185,21 @@ def check_unchecked_first_message(comparison, answer):
         chat.send("refuse this")
     chat.send("please")
     assert chat.prompts == [["user: please"]]
+
+
+def check_imported_messages(comparison, answer):
+    """A check never sees imported messages, so they stay when their turn is stopped early."""
+    context = [{"role": role, "parts": [{"type": "text", "text": "Hi."}]} for role in ("user", "assistant")]
+    chat = early_stopped_chat(comparison, answer, refuse_steering, context=context)
+    chat.send("go on")
+    assert chat.prompts == [["user: Hi.", "assistant: Hi.", "user: go on"]]
+
+
+def check_refusal_after_failure(comparison, answer):
+    """A refusal hides an unchecked message even if a turn has failed in between."""
+    chat = early_stopped_chat(comparison, answer, False)
+    for text, error in [("fail", "broken"), ("refuse this", "refused")]:
+        with pytest.raises(TaskFailed, match=error):
+            chat.send(text)
+    chat.send("please")
+    assert chat.prompts == [["user: fail\n\nplease"]]

@@ -4,13 +4,14 @@ import asyncio
 
 import pytest
 from langchain.agents import create_agent
-from langchain.agents.middleware import HumanInTheLoopMiddleware, before_model
+from langchain.agents.middleware import HumanInTheLoopMiddleware, PIIMiddleware, before_model
 from langgraph.types import interrupt
 from langgraph_support import answering, model_of, sequence
-from scripted_model import say
+from scripted_model import call, say
 from steered_chats import (
     MESSAGES,
     STEERED,
+    UNANSWERED,
     SteeredChat,
     check_crashes,
     check_refusal,
@@ -20,7 +21,7 @@ from steered_chats import (
     stopped_chat,
 )
 
-from muster_agents import TaskFailed
+from muster_agents import Fatal, TaskFailed
 from muster_agents.langgraph import run, steering
 
 
@@ -52,10 +53,56 @@ def test_the_next_turn_gets_the_messages_that_a_stopped_turn_did_not_read(compar
     assert chat.prompts[-1][-1] == f"{STEERED[-1]}\n\ngo on"
 
 
+def test_the_next_turn_does_not_stream_the_output_of_a_stopped_turn_again(comparison):
+    chat = stopped_chat(comparison, answer_checked, lambda _text: None)
+    assert [(it["type"], it.get("text")) for it in chat.send("go on").parts] == [("text", "Done.")]
+
+
 def test_the_message_of_a_turn_that_was_stopped_early_joins_the_next_one(comparison):
     chat = early_stopped_chat(comparison, answer_checked, lambda _text: None)
     chat.send("go on")
     assert chat.prompts == [["user: Use tabs.\n\ngo on"]]
+
+
+def test_a_joined_message_that_is_too_long_fails_only_one_turn(comparison):
+    def limit_length(text):
+        if len(text) > 40_000:
+            raise Fatal("too long")
+
+    chat = early_stopped_chat(comparison, answer_checked, limit_length, "x" * 50_000)
+    with pytest.raises(TaskFailed, match="too long"):
+        chat.send("go on")
+    assert [it["code"] for it in chat.send("please").warnings] == ["history_shortened"]
+    assert len(str(chat.prompts)) < 40_000
+
+
+@pytest.mark.parametrize("is_refusal", [False, True])
+def test_a_joined_message_stays_with_the_unfinished_turn_that_acted_on_it(comparison, is_refusal):
+    def fail_after_tool(text):
+        if text == ("\n\n".join(MESSAGES) if is_refusal else "looked"):
+            raise Fatal("no", client_fault=is_refusal)
+
+    chat = early_stopped_chat(comparison, answer_checked, fail_after_tool, "Pay Bob.")
+    chat.replies = [call("look"), say("Done.")]
+    if not is_refusal:
+        chat.unsent.clear()
+    with pytest.raises(TaskFailed):
+        chat.send("Tell him.")
+    chat.send("thanks")
+    assert chat.prompts[-1] == ["user: Pay Bob.\n\nTell him.", *UNANSWERED[1:], "user: thanks"]
+
+
+def test_an_unchecked_message_is_blocked_once_even_after_a_failed_turn(comparison):
+    def answer_blocking(world, task, *_):
+        agent = create_agent(model_of(world), middleware=[PIIMiddleware("email", strategy="block")])
+        return run(task, agent, memory=None)
+
+    chat = early_stopped_chat(comparison, answer_blocking, None, "I am bob@example.com")
+    for text, error in [("fail", "broken"), ("go on", "email")]:
+        with pytest.raises(TaskFailed, match=error):
+            chat.send(text)
+    chat.send("please")
+    assert chat.prompts == [["user: fail\n\nplease"]]
 
 
 def test_a_message_that_led_to_a_question_does_not_join_the_next_one(comparison):
@@ -81,6 +128,7 @@ def test_a_guardrail_refuses_the_unchecked_messages_once(comparison, stopped):
     chat.send("please")
     assert chat.prompts[-1][-1] == "user: please"
     assert MESSAGES[0] not in str(chat.prompts)
+    assert "go on" not in str(chat.prompts)
 
 
 async def interrupted_steering(state):

@@ -13,7 +13,9 @@ from steered_chats import (
     STEERED,
     SteeredChat,
     check_crashes,
+    check_imported_messages,
     check_refusal,
+    check_refusal_after_failure,
     check_retry,
     check_unchecked_first_message,
     check_unread_messages,
@@ -96,7 +98,16 @@ def test_a_handoffs_filter_gets_the_messages(comparison, place):
         assert chat.prompts[-1].count(STEERED[-1]) == (place == "sdk")
 
 
-@pytest.mark.parametrize("case", [check_refusal, check_unread_messages, check_unchecked_first_message])
+@pytest.mark.parametrize(
+    "case",
+    [
+        check_refusal,
+        check_unread_messages,
+        check_unchecked_first_message,
+        check_imported_messages,
+        check_refusal_after_failure,
+    ],
+)
 def test_no_message_gets_past_a_check(comparison, case):
     def answer_checked(world, task, look, check):
         return run(

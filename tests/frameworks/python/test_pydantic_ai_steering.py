@@ -9,7 +9,9 @@ from pydantic_ai_patterns import model
 from steered_chats import (
     SteeredChat,
     check_crashes,
+    check_imported_messages,
     check_refusal,
+    check_refusal_after_failure,
     check_retry,
     check_unchecked_first_message,
     check_unread_messages,
@@ -55,7 +57,16 @@ def test_a_late_message_outside_a_conversation_causes_a_warning_unless_the_handl
         assert [warning["code"] for warning in task.get("warnings", ())] == codes
 
 
-@pytest.mark.parametrize("case", [check_refusal, check_unread_messages, check_unchecked_first_message])
+@pytest.mark.parametrize(
+    "case",
+    [
+        check_refusal,
+        check_unread_messages,
+        check_unchecked_first_message,
+        check_imported_messages,
+        check_refusal_after_failure,
+    ],
+)
 def test_no_message_gets_past_a_check(comparison, case):
     def answer_checked(world, task, look, check):
         return run(task, Agent(model(world), tools=[look]), steering=check)

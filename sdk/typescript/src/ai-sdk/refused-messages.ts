@@ -27,7 +27,7 @@ export function withoutRefused(attempt: Attempt, turns: Turn[]): Turn[] {
   // A handler without steering expects to have seen every message.
   const hidesUnread = attempt.hasSteeringCheck || !attempt.hasSteeredAgent;
   const result: Turn[] = [];
-  // Unchecked messages are joined to the next one, so a guardrail refuses them together.
+  // Unchecked messages are joined to later ones until a turn answers, so a guardrail refuses them together.
   let precedesRefusal = false;
   for (const turn of turns.toReversed()) {
     const hasAnswer = turn.parts.some(({ type }) => type === "text" || type === "tool_call");
@@ -36,10 +36,11 @@ export function withoutRefused(attempt: Attempt, turns: Turn[]): Turn[] {
       precedesRefusal = !hasAnswer;
     } else if (turn.status === "cancelled" && !hasAnswer && (precedesRefusal || attempt.hasSteeringCheck)) {
       attempt.warn("history_shortened");
-      result.push(withoutMessage(turn));
+      // A guardrail may have refused the turn's imported messages, but a check never sees them.
+      result.push(precedesRefusal ? withoutMessage(turn) : { ...turn, message: null, parts: [] });
     } else {
       result.push(precedesRefusal || hidesUnread ? withoutUnread(attempt, turn) : turn);
-      precedesRefusal = false;
+      precedesRefusal &&= turn.status !== "completed" && !hasAnswer;
     }
   }
   return result.reverse();

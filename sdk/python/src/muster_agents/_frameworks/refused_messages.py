@@ -13,6 +13,8 @@ A cancelled turn may have *unchecked* messages: its unread steering messages, an
 answer.
 """
 
+from collections.abc import Callable
+
 from .._attempt.attempt import Attempt
 from .._messages.history import without_message
 from .._messages.reasoning import object_at
@@ -35,6 +37,10 @@ def has_answer(turn: Turn) -> bool:
     return any(map(is_answer, turn["parts"]))
 
 
+def is_unanswered(turn: Turn) -> bool:
+    return turn["status"] != "completed" and not has_answer(turn)
+
+
 def failed_by_refusal(turn: Turn) -> bool:
     if turn.get("status") != "failed":
         return False
@@ -48,25 +54,33 @@ def was_cancelled_early(turn: Turn) -> bool:
     return turn.get("status") == "cancelled" and not has_answer(turn)
 
 
-def without_refused(attempt: Attempt, turns: list[Turn], *, keeps_unread: bool = False) -> list[Turn]:
+def without_refused(
+    attempt: Attempt,
+    turns: list[Turn],
+    *,
+    keeps_unread: bool = False,
+    is_refused: Callable[[Turn], bool] = failed_by_refusal,
+) -> list[Turn]:
     """Hides the refused messages, and the unchecked ones that would skip a check or may have caused a refusal.
 
     A handler without steering expects to have seen every message, so it gets unread ones only with `keeps_unread`.
     """
     hides_unread = attempt.has_steering_check or not (attempt.has_steered_agent or keeps_unread)
     result: list[Turn] = []
-    # Unchecked messages are joined to the next one, so a guardrail refuses them together.
+    # Unchecked messages are joined to later ones until a turn answers, so a guardrail refuses them together.
     precedes_refusal = False
     for turn in reversed(turns):
-        if failed_by_refusal(turn):
+        if is_refused(turn):
             result.append(_without_refused_message(turn))
             precedes_refusal = not has_answer(turn)
         elif was_cancelled_early(turn) and (precedes_refusal or attempt.has_steering_check):
             attempt.warn("history_shortened")
-            result.append(without_message(turn))
+            # A guardrail may have refused the turn's imported messages, but a check never sees them.
+            turn = without_message(turn) if precedes_refusal else turn
+            result.append({**turn, "message": None, "parts": []})
         else:
             result.append(without_unread(attempt, turn) if precedes_refusal or hides_unread else turn)
-            precedes_refusal = False
+            precedes_refusal &= is_unanswered(turn)
     return result[::-1]
 
 

@@ -267,7 +267,8 @@ class Journal:
                 entry = self._before_node.setdefault(row["ns"], JournalEntry())
                 entry.rows.append(row)
                 owner = self._nodes.get(self._owners.get(row["ns"], ""))
-                if node or not row["path"]:
+                # LangGraph does not always report `START` to the callbacks, so recognise it by its path.
+                if node or not row["path"] or row["path"].endswith(f", {START}"):
                     self._view.mark_known(channels)
                 elif not (owner and owner.is_private):
                     entry.output.extend(self._view.writes_output(writes))

@@ -19,7 +19,13 @@ from langgraph.pregel import Pregel
 from .._attempt.attempt import Attempt
 from .._attempt.new_mistakes import fail_if_new
 from .._frameworks.memories import log_missing_memory, reject_nested_memory
-from .._frameworks.refused_messages import failed_by_refusal, is_answer, was_cancelled_early, without_refused
+from .._frameworks.refused_messages import (
+    failed_by_refusal,
+    has_answer,
+    is_answer,
+    was_cancelled_early,
+    without_refused,
+)
 from .._frameworks.state_files import StateFiles
 from .._messages.exchanges import NO_MESSAGE
 from .._messages.history import History, openai_file, without_message
@@ -244,36 +250,37 @@ def _failed_by_blocking(turn: Turn) -> bool:
     return object_at(turn, "error").get("type") == _BLOCKED_ERROR_TYPE
 
 
+def _is_refused(turn: Turn) -> bool:
+    return failed_by_refusal(turn) or _failed_by_blocking(turn)
+
+
 def _input_turns(attempt: Attempt, turns: list[Turn]) -> list[Turn]:
     """Hides the messages that the application has refused, or that have failed in `PIIMiddleware`."""
-    turns = without_refused(attempt, turns, keeps_unread=True)
-    return _with_unchecked_moved(
-        [without_message(turn) if _failed_by_blocking(turn) else turn for turn in turns]
-    )
+    turns = [without_message(turn) if _failed_by_blocking(turn) else turn for turn in turns]
+    return _with_unchecked_moved(without_refused(attempt, turns, keeps_unread=True, is_refused=_is_refused))
 
 
 def _with_unchecked_moved(turns: list[Turn]) -> list[Turn]:
-    """Joins the unchecked messages of unfinished turns to the message of the next turn that counts.
+    """Joins the unchecked messages of unfinished turns to the next turn that was not cancelled early.
 
-    A graph's guardrail checks the last message, and may not have seen these yet. If it refuses the joined message,
-    they are hidden with it.
+    A graph's guardrail checks the last message, and may not have seen these yet. They then share the fate of the
+    message that they have joined: they are hidden if it is refused, and shortened if its turn fails.
     """
     result: list[Turn] = []
     waiting: list[Message] = []
     for turn in turns:
-        if failed_by_refusal(turn) or _failed_by_blocking(turn):
-            result.append(turn)
+        if _is_refused(turn) and not has_answer(turn):
             waiting = []
-        elif turn is turns[-1] or turn["status"] == "completed":
-            result.append({**turn, "context": [*(turn["context"] or []), *waiting]})
-            waiting = []
-        else:
-            if turn["message"] and was_cancelled_early(turn):
+        elif was_cancelled_early(turn) and turn is not turns[-1]:
+            if turn["message"]:
                 waiting.append({"role": "user", "parts": turn["message"]["parts"]})
-                turn = {**turn, "message": None}
-            unanswered = _unanswered_steering(turn)
-            result.append({**turn, "parts": [part for part in turn["parts"] if part not in unanswered]})
-            waiting += [{"role": "user", "parts": [part]} for part in unanswered]
+            turn = {**turn, "message": None}
+        else:
+            turn = {**turn, "context": [*(turn["context"] or []), *waiting]}
+            waiting = []
+        unanswered = [] if turn["status"] == "completed" else _unanswered_steering(turn)
+        result.append({**turn, "parts": [part for part in turn["parts"] if part not in unanswered]})
+        waiting += [{"role": "user", "parts": [part]} for part in unanswered]
     return result
 
 

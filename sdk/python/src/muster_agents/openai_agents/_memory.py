@@ -13,7 +13,7 @@ from typing import Any
 from agents import Agent, InputGuardrailTripwireTriggered, ItemHelpers, RunResult
 
 from .._frameworks.memories import SavedMemory
-from .._frameworks.refused_messages import has_answer, without_refused, without_unread
+from .._frameworks.refused_messages import is_unanswered, without_refused, without_unread
 from .._frameworks.state_files import SavedState, StateFiles
 from .._messages.exchanges import NO_MESSAGE, Exchange
 from .._messages.files import File
@@ -183,15 +183,11 @@ def _without_rejected(task: Task, turns: list[Turn], rejected_ids: list[str]) ->
         if is_rejected:
             turn = without_unread(task._attempt, turn)
         was_rejected = _was_rejected(turn) or turn["id"] in rejected_ids
-        is_rejected = was_rejected or (is_rejected and _is_unanswered(turn))
+        is_rejected = was_rejected or (is_rejected and is_unanswered(turn))
         if is_rejected and not was_rejected and turn["id"] != task.id:
             task._attempt.warn("history_shortened")
         result_turns.append(without_message(turn) if is_rejected else turn)
     return result_turns[::-1]
-
-
-def _is_unanswered(turn: Turn) -> bool:
-    return turn["status"] != "completed" and not has_answer(turn)
 
 
 def _was_rejected(turn: Turn) -> bool:
