@@ -78,7 +78,7 @@ async function storeFacts() {
   await store.sql(`UPDATE work SET phase = 'claimed', state = ${state} WHERE id = ${id(other)}`);
   await store.sql(`UPDATE agents SET visible_to = ${json([client.id])} WHERE id = ${id(provider)}`);
   await store.sql(`UPDATE negotiations SET status = 'open', client = ${id(client)}, provider = ${id(provider)},
-    offers = ${json([{ agent_id: client.id }])}`);
+    offers = ${json([{ agent_id: client.id }])}, ended_by = NULL, agreement = NULL`);
   await store.sql(`UPDATE teams SET body = ${json({ created_with: 9 })}`);
 }
 
