@@ -621,6 +621,22 @@ export const HOLD_CASES = {
     assert.deepEqual(await project.children(mapped), []);
   },
 
+  async "a renamed step holds a second retry although the first one began at an earlier step"(projects) {
+    const project = await projects.fresh();
+    const old = await project.worker(ONE_SLOT);
+    const task = await project.submit([noting("reserve"), step("order", RENAMED, WAIT)]);
+    await parkedAtWait(project, task);
+    await task.cancel();
+    const retry = await task.retry({ from: "reserve" });
+    await parkedAtWait(project, retry);
+    await retry.cancel();
+    await old.kill("SIGTERM");
+
+    await project.worker(NEW_RELEASE);
+    const second = await retry.retry();
+    assert.deepEqual([(await holdOf(second)).step, project.notes(second)], ["charge", []]);
+  },
+
   async "a renamed step holds its task although a parallel step needed two tries"(projects) {
     const project = await projects.fresh();
     const flight = ["stepWith", { name: "flight", retries: 1, backoffMs: 300 }, [["once", "a", [["throw", "no"]]]]];

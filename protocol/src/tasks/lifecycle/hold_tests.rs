@@ -229,6 +229,19 @@ fn a_task_that_has_forgotten_a_process_is_claimed_only_after_a_delay() {
 }
 
 #[test]
+fn a_task_is_no_longer_held_once_it_has_lost_a_worker_that_found_no_mismatch() {
+    let mut job = diverged();
+    job.state.policy.tries_max = 3;
+    job.state.policy.quiet_ms = 1_000;
+    claim(&mut job, FIRST);
+    write_step(&mut job);
+
+    apply(&mut job, &JobEvent::Tick, DEADLINE_MS - 1);
+    assert_eq!(job.state.status(), TaskStatus::Pending);
+    assert_eq!(job.state.current_hold(), None);
+}
+
+#[test]
 fn a_release_lets_every_process_try_again() {
     let mut job = diverged();
     apply(&mut job, &JobEvent::ReleaseHold, 0);

@@ -5,7 +5,7 @@
 //! When this module parks a task, the task waits for the answers to questions that it asked its
 //! client.
 
-use super::{claims, ending, parking};
+use super::{claims, ending, holds, parking};
 use crate::base::backoff::Backoff;
 use crate::base::json::Json;
 use crate::base::text::truncate_middle;
@@ -57,6 +57,8 @@ pub(super) fn lose_claim(
     };
 
     claims::announce_revocation(state, effects, reason);
+    // The worker may have matched, and got further. If not, the next replay holds the task again.
+    holds::lift_divergence(state);
     if state.is_attempt_awaiting_answers() {
         parking::park_after_losing_worker(state, effects, claim);
         return;

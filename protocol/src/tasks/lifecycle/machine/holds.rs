@@ -64,7 +64,7 @@ fn set_cause(state: &mut JobState, now: Timestamp, cause: Option<HoldCause>) -> 
     since
 }
 
-/// Lifts a hold that a replay has caused, because a worker has ended its attempt without a mismatch.
+/// Lifts a hold that a replay has caused, because an attempt has ended without a mismatch.
 pub(super) fn lift_divergence(state: &mut JobState) {
     if state.waits.task_hold.is_some() && !state.waits.needs_release() {
         state.waits.task_hold = None;

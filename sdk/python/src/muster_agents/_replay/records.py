@@ -78,6 +78,7 @@ class RecordState(TypedDict, total=False):
     idempotency_key: str
     reverses_nothing: bool  # The step may run between a failure and its next try.
     optional: bool  # A replay need not reach the record, such as a step that ran just before its try failed.
+    gaps: int  # How many earlier records had been dropped by retries when this one was written.
     written: str  # For a question or a step around one, the digest of the output before it.
     defaults: list[tuple[list[str | int], Any]]  # In the first record, the typed input's defaults by path.
     is_stream_outdated: bool  # In the handler's record: the next attempt must restart the whole stream.
@@ -232,8 +233,10 @@ class Records:
         return min(self.stored_formats.values(), default=FORMAT)
 
     def gaps_before(self, record: Record) -> int:
-        """Returns how many earlier records a retry has dropped, if the retry has inherited this one."""
-        return 0 if record.get("attempt") else bisect(self._gaps, record["number"])
+        """Returns how many earlier records retries have dropped since this one was written."""
+        if record.get("attempt"):
+            return 0
+        return max(0, bisect(self._gaps, record["number"]) - state_of(record).get("gaps", 0))
 
     def format_of(self, key: str) -> int:
         return self.stored_formats.get(key, FORMAT)
@@ -316,7 +319,7 @@ class Records:
                 self.written_before[mark] = marks["written"][scope]
 
     def _with_format(self, record: Record) -> Record:
-        """Adds the fields from which `format_in` reads the record's format, and the input's defaults."""
+        """Adds the fields from which `format_in` reads the record's format, the gaps and the input's defaults."""
         format = self.format_of(record["key"])
         if format == 0:
             return record
@@ -324,6 +327,8 @@ class Records:
         state: RecordState = {**state_of(record), "language": LANGUAGE}
         if format > 1:
             state["format"] = format
+        if gaps := bisect(self._gaps, record["number"]):
+            state["gaps"] = gaps
         if record["number"] == 1 and self.input_defaults:
             state["defaults"] = self.input_defaults
         return {**record, "state": state}

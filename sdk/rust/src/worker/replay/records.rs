@@ -135,6 +135,9 @@ pub struct RecordState {
     /// Whether the step ran just before its try failed, so that a replay need not reach it.
     #[serde(rename = "optional", skip_serializing_if = "is_default")]
     pub is_optional: bool,
+    /// How many earlier records had been dropped by retries when this one was written.
+    #[serde(skip_serializing_if = "is_default")]
+    pub gaps: usize,
     /// For a question or a step around one, the digest of the output before it.
     #[serde(skip_serializing_if = "is_default")]
     pub written: Option<String>,
@@ -411,11 +414,15 @@ impl Records {
         records
     }
 
-    /// Returns how many earlier records a retry has dropped, if the retry has inherited this one.
+    /// Returns how many earlier records retries have dropped since this one was written.
     pub fn gaps_before(&self, record: &Record) -> usize {
         if record.attempt > 0 {
             return 0;
         }
+        self.gaps_below(record).saturating_sub(record.state.gaps)
+    }
+
+    fn gaps_below(&self, record: &Record) -> usize {
         self.gaps.partition_point(|gap| *gap < record.number)
     }
 
@@ -557,6 +564,10 @@ impl Records {
         let with_origin = |index: usize| {
             let mut record = json!(self.all[index]);
             self.add_origin(&self.all[index].key, &mut record);
+            let gaps = self.gaps_below(&self.all[index]);
+            if gaps > 0 {
+                record["state"]["gaps"] = gaps.into();
+            }
             if self.all[index].number == 1 && !self.input_defaults.is_empty() {
                 record["state"]["defaults"] = json!(self.input_defaults);
             }

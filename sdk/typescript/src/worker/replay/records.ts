@@ -92,6 +92,8 @@ export interface RecordState {
   reverses_nothing?: boolean;
   /** True if a replay need not reach the record, such as a step that ran just before its try failed. */
   optional?: boolean;
+  /** How many earlier records had been dropped by retries when this one was written. */
+  gaps?: number;
   /** For a question, the digest of the output that its enclosing scopes wrote before it. */
   written?: string;
   /** Only in the first record. */
@@ -274,9 +276,13 @@ export class Records {
     return this.#byKey.values();
   }
 
-  /** Returns how many earlier records a retry has dropped, if the retry has inherited this one. */
-  gapsBefore({ attempt, number }: StepRecord): number {
-    return attempt === 0 ? this.#gaps.findLastIndex((gap) => gap < number) + 1 : 0;
+  /** Returns how many earlier records retries have dropped since this one was written. */
+  gapsBefore({ attempt, number, state }: StepRecord): number {
+    return attempt === 0 ? Math.max(0, this.#gapsBelow(number) - (state?.gaps ?? 0)) : 0;
+  }
+
+  #gapsBelow(number: number): number {
+    return this.#gaps.findLastIndex((gap) => gap < number) + 1;
   }
 
   formatAt(key: string): number {
@@ -350,7 +356,8 @@ export class Records {
     return pending.map((record) => {
       const origin = this.#origins.get(record.key) ?? OWN_ORIGIN;
       const defaults = record.number === 1 && this.#inputDefaults.length > 0 && { defaults: this.#inputDefaults };
-      return { ...record, state: { ...record.state, ...origin, ...defaults } };
+      const gaps = this.#gapsBelow(record.number);
+      return { ...record, state: { ...record.state, ...origin, ...defaults, ...(gaps > 0 && { gaps }) } };
     });
   }
 
