@@ -78,7 +78,7 @@ class RecordState(TypedDict, total=False):
     idempotency_key: str
     reverses_nothing: bool  # The step may run between a failure and its next try.
     optional: bool  # A replay need not reach the record, such as a step that ran just before its try failed.
-    gaps: int  # How many earlier records had been dropped by retries when this one was written.
+    gaps: int  # How many earlier records had been dropped by retries when this one was created.
     written: str  # For a question or a step around one, the digest of the output before it.
     defaults: list[tuple[list[str | int], Any]]  # In the first record, the typed input's defaults by path.
     is_stream_outdated: bool  # In the handler's record: the next attempt must restart the whole stream.
@@ -215,6 +215,8 @@ class Records:
 
         # The numbers without a record. A retry leaves a gap where it has dropped a record.
         self._gaps = [number for number in range(1, self._last_number) if number not in key_by_number]
+        # `state.gaps` of each stored record, which it keeps when it is written again.
+        self._stored_gaps = {record["key"]: state_of(record).get("gaps", 0) for record in stored}
 
         marked = [record for record in stored if "marks" in record]
         for record in sorted(marked, key=lambda record: record["marks"]["at"]):
@@ -233,7 +235,7 @@ class Records:
         return min(self.stored_formats.values(), default=FORMAT)
 
     def gaps_before(self, record: Record) -> int:
-        """Returns how many earlier records retries have dropped since this one was written."""
+        """Returns how many earlier records retries have dropped since this one was created."""
         if record.get("attempt"):
             return 0
         return max(0, bisect(self._gaps, record["number"]) - state_of(record).get("gaps", 0))
@@ -327,7 +329,7 @@ class Records:
         state: RecordState = {**state_of(record), "language": LANGUAGE}
         if format > 1:
             state["format"] = format
-        if gaps := bisect(self._gaps, record["number"]):
+        if gaps := self._stored_gaps.get(record["key"], len(self._gaps)):
             state["gaps"] = gaps
         if record["number"] == 1 and self.input_defaults:
             state["defaults"] = self.input_defaults

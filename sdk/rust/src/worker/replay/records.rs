@@ -135,7 +135,7 @@ pub struct RecordState {
     /// Whether the step ran just before its try failed, so that a replay need not reach it.
     #[serde(rename = "optional", skip_serializing_if = "is_default")]
     pub is_optional: bool,
-    /// How many earlier records had been dropped by retries when this one was written.
+    /// How many earlier records had been dropped by retries when this one was created.
     #[serde(skip_serializing_if = "is_default")]
     pub gaps: usize,
     /// For a question or a step around one, the digest of the output before it.
@@ -361,6 +361,9 @@ pub struct Records {
     pub oldest_format: Option<OldFormat>,
     /// The numbers without a record. A retry leaves a gap where it has dropped a record.
     gaps: Vec<u32>,
+    /// `state.gaps` of each stored record, which it keeps when it is written again. The indexes are
+    /// those of `all`.
+    stored_gaps: Vec<usize>,
     /// The formats of the records that do not have today's format, by key.
     old_formats: HashMap<String, OldFormat>,
     all: Vec<Record>,
@@ -403,6 +406,7 @@ impl Records {
             if record.number == 1 {
                 records.input_defaults.clone_from(&state.defaults);
             }
+            records.stored_gaps.push(state.gaps);
             records.revision = records.revision.max(record.revision);
             records.last_order = records.last_order.max(record.order.unwrap_or(0));
             let parent = keys.get(&record.parent).map_or(ROOT, String::as_str);
@@ -414,16 +418,13 @@ impl Records {
         records
     }
 
-    /// Returns how many earlier records retries have dropped since this one was written.
+    /// Returns how many earlier records retries have dropped since this one was created.
     pub fn gaps_before(&self, record: &Record) -> usize {
         if record.attempt > 0 {
             return 0;
         }
-        self.gaps_below(record).saturating_sub(record.state.gaps)
-    }
-
-    fn gaps_below(&self, record: &Record) -> usize {
-        self.gaps.partition_point(|gap| *gap < record.number)
+        let gaps = self.gaps.partition_point(|gap| *gap < record.number);
+        gaps.saturating_sub(record.state.gaps)
     }
 
     fn load_marks(&mut self, marks: &Marks) {
@@ -564,7 +565,8 @@ impl Records {
         let with_origin = |index: usize| {
             let mut record = json!(self.all[index]);
             self.add_origin(&self.all[index].key, &mut record);
-            let gaps = self.gaps_below(&self.all[index]);
+            let stored_gaps = self.stored_gaps.get(index).copied();
+            let gaps = stored_gaps.unwrap_or(self.gaps.len());
             if gaps > 0 {
                 record["state"]["gaps"] = gaps.into();
             }

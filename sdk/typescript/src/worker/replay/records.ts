@@ -92,7 +92,7 @@ export interface RecordState {
   reverses_nothing?: boolean;
   /** True if a replay need not reach the record, such as a step that ran just before its try failed. */
   optional?: boolean;
-  /** How many earlier records had been dropped by retries when this one was written. */
+  /** How many earlier records had been dropped by retries when this one was created. */
   gaps?: number;
   /** For a question, the digest of the output that its enclosing scopes wrote before it. */
   written?: string;
@@ -223,6 +223,8 @@ export class Records {
    * an update may replace a record's whole `state`.
    */
   readonly #origins = new Map<string, RecordOrigin>();
+  /** `state.gaps` of each stored record, which it keeps when it is written again. */
+  readonly #storedGaps = new Map<string, number>();
   #revision = 0;
   #lastNumber = 0;
 
@@ -235,6 +237,7 @@ export class Records {
     for (const record of stored) {
       this.#add(record, record.parent === undefined ? ROOT : (keys.get(record.parent) ?? ROOT));
       this.setOrigin(record.key, originOf(record.state));
+      this.#storedGaps.set(record.key, record.state?.gaps ?? 0);
       this.#revision = Math.max(this.#revision, record.revision);
     }
     for (let number = 1; number < this.#lastNumber; number++) if (!keys.has(number)) this.#gaps.push(number);
@@ -276,13 +279,11 @@ export class Records {
     return this.#byKey.values();
   }
 
-  /** Returns how many earlier records retries have dropped since this one was written. */
+  /** Returns how many earlier records retries have dropped since this one was created. */
   gapsBefore({ attempt, number, state }: StepRecord): number {
-    return attempt === 0 ? Math.max(0, this.#gapsBelow(number) - (state?.gaps ?? 0)) : 0;
-  }
-
-  #gapsBelow(number: number): number {
-    return this.#gaps.findLastIndex((gap) => gap < number) + 1;
+    if (attempt !== 0) return 0;
+    const gaps = this.#gaps.findLastIndex((gap) => gap < number) + 1;
+    return Math.max(0, gaps - (state?.gaps ?? 0));
   }
 
   formatAt(key: string): number {
@@ -356,7 +357,7 @@ export class Records {
     return pending.map((record) => {
       const origin = this.#origins.get(record.key) ?? OWN_ORIGIN;
       const defaults = record.number === 1 && this.#inputDefaults.length > 0 && { defaults: this.#inputDefaults };
-      const gaps = this.#gapsBelow(record.number);
+      const gaps = this.#storedGaps.get(record.key) ?? this.#gaps.length;
       return { ...record, state: { ...record.state, ...origin, ...defaults, ...(gaps > 0 && { gaps }) } };
     });
   }
