@@ -114,6 +114,16 @@ export const REPLAY_CASES = {
     assert.deepEqual(project.notes(handled, retry), ["save", "ship", "ship"]);
   },
 
+  async "a retry runs two steps again that failed in one try after some of their work"(projects) {
+    const project = await projects.withWorker();
+    const deploy = (region) => step(region, noting(`build ${region}`), ["once", region, [["fatal", "down"]]]);
+    const task = await project.submit([["rethrow", [deploy("eu")], [deploy("us")]], deploy("us")]);
+    await failureOf(task);
+    const retry = await task.retry();
+    await retry.result();
+    assert.deepEqual(project.notes(task, retry), ["build eu", "build us"]);
+  },
+
   async "a retry whose child succeeds need not reach the notification of the child's failure"(projects) {
     const project = await projects.withWorker();
     const notify = ["stepWith", { name: "notify", reversesNothing: true }, [["note", "notify"]]];

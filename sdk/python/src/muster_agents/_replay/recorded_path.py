@@ -143,7 +143,7 @@ class RecordedPath:
         self._expected: dict[str, Record] = {}
         # Those of them that have or may have had an effect.
         self._expected_effects: dict[str, Record] = {}
-        # The unreached records with an effect that are not expected yet, or may belong to an earlier try.
+        # The unreached records with an effect that are not expected, because they may belong to an earlier try.
         self._other_effects: dict[str, Record] = {}
         # The keys of the expected records, by name and digest.
         self._keys_by_work: defaultdict[tuple[str, str | None], list[str]] = defaultdict(list)
@@ -159,7 +159,7 @@ class RecordedPath:
                 self._conditional[record["key"]] = (gaps, record)
             elif is_certain:
                 self._expect(record)
-            if (gaps or not is_certain) and stored.has_effect(record):
+            elif not gaps and stored.has_effect(record):
                 self._other_effects[record["key"]] = record
         self._initially_expected = set(self._expected)
         # The copies that the try has raised, by the key of their record.
@@ -263,11 +263,10 @@ class RecordedPath:
             is_later_attempt = rerun["status"] == "pending" or record.get("attempt", 0) > rerun.get(
                 "attempt", 0
             )
-            return is_later_attempt and record["revision"] > rerun["revision"]
+            return is_later_attempt and self._stored.revision_of_effect(record) > rerun["revision"]
 
         def is_other_item(record: Record) -> bool:
-            is_distinct = record.get("digest") != rerun.get("digest") or record["status"] == "pending"
-            return record["name"] == rerun["name"] and is_distinct
+            return record["name"] == rerun["name"] and record.get("digest") != rerun.get("digest")
 
         unreached = chain(self._expected_effects.values(), self._other_effects.values())
         return [record for record in unreached if is_since(record) and not is_other_item(record)]
@@ -283,7 +282,6 @@ class RecordedPath:
 
     def _expect(self, record: Record) -> None:
         self._expected[record["key"]] = record
-        self._other_effects.pop(record["key"], None)
         if self._stored.has_effect(record):
             self._expected_effects[record["key"]] = record
         self._keys_by_work[record["name"], record.get("digest")].append(record["key"])

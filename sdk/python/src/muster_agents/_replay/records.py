@@ -273,6 +273,13 @@ class Records:
             return True
         return any(map(self.has_effect, self.children_of(record["key"])))
 
+    def revision_of_effect(self, record: Record) -> int:
+        """Returns when the record's work was last written. An operation that runs again counts as the work inside it."""
+        if record["status"] not in ("failed", "pending"):
+            return record["revision"]
+        inner = filter(self.has_effect, self.children_of(record["key"]))
+        return max(map(self.revision_of_effect, inner), default=0)
+
     def with_stem(self, stem: str) -> list[Record]:
         return [self._by_key[key] for key in self._by_stem.get(stem, ())]
 

@@ -53,8 +53,8 @@ pub struct RecordedPath {
     /// The names of the expected steps and calls that the try has yet to reach, and that have or may
     /// have had an effect.
     unreached_effects: BTreeMap<u32, String>,
-    /// The unreached records with an effect that are not expected yet, or may belong to an earlier
-    /// try.
+    /// The unreached records with an effect that are not expected, because they may belong to an
+    /// earlier try.
     other_effects: HashSet<u32>,
     /// A retry drops an approval in order to ask again, and cannot reach the later steps and calls
     /// before the answer. Each has the number of approvals that come first.
@@ -109,7 +109,7 @@ impl RecordedPath {
             let stands = record.status.is_finished() || record.status.is_open() || has_work;
             let gaps = (stands && !follows_error).then(|| records.gaps_before(record));
             path.add(record, gaps.filter(|_| is_certain), records);
-            if gaps.is_some_and(|gaps| gaps > 0 || !is_certain) && records.has_effect(record) {
+            if !is_certain && gaps == Some(0) && records.has_effect(record) {
                 path.other_effects.insert(record.number);
             }
 
@@ -272,10 +272,11 @@ impl RecordedPath {
     /// Returns the unreached work that was done while a failed or pending operation was left
     /// waiting. Either a parallel branch did that work, or other code did it instead of the
     /// operation.
-    pub fn effects_in_place_of<'a>(
+    pub fn effects_in_place_of(
         &self,
         rerun: &Record,
-        siblings: impl Iterator<Item = &'a Record>,
+        records: &Records,
+        scope: &str,
     ) -> Vec<String> {
         let is_pending = rerun.status == RecordStatus::Pending;
         let runs_again =
@@ -292,13 +293,12 @@ impl RecordedPath {
         // A retry inherits the revisions, but not the numbers of the attempts.
         let is_since = |record: &Record| {
             let is_later_attempt = is_pending || record.attempt > rerun.attempt;
-            is_later_attempt && record.revision > rerun.revision
+            is_later_attempt && records.revision_of_effect(record) > rerun.revision
         };
-        let is_other_item = |record: &Record| {
-            record.name == rerun.name
-                && (record.digest != rerun.digest || record.status == RecordStatus::Pending)
-        };
-        siblings
+        let is_other_item =
+            |record: &Record| record.name == rerun.name && record.digest != rerun.digest;
+        records
+            .inside(scope)
             .filter(|record| {
                 self.has_skipped(record) || self.other_effects.contains(&record.number)
             })

@@ -418,6 +418,21 @@ impl Records {
         records
     }
 
+    /// Returns when the record's work was last written. An operation that runs again counts as the
+    /// work inside it.
+    pub fn revision_of_effect(&self, record: &Record) -> u32 {
+        if !matches!(record.status, RecordStatus::Failed | RecordStatus::Pending) {
+            return record.revision;
+        }
+        let effects = self
+            .inside(&record.key)
+            .filter(|inner| self.has_effect(inner));
+        effects
+            .map(|inner| self.revision_of_effect(inner))
+            .max()
+            .unwrap_or(0)
+    }
+
     /// Returns how many earlier records retries have dropped since this one was created.
     pub fn gaps_before(&self, record: &Record) -> usize {
         if record.attempt > 0 {

@@ -81,7 +81,7 @@ export class RecordedPath {
   readonly #unreached = new Map<string, StepRecord>();
   /** Those of them that have or may have had an effect. */
   readonly #unreachedEffects = new Map<string, StepRecord>();
-  /** The unreached siblings with an effect that are not expected yet, or may belong to an earlier try. */
+  /** The unreached siblings with an effect that are not expected, because they may belong to an earlier try. */
   readonly #otherEffects = new Map<string, StepRecord>();
   /**
    * A retry drops an approval in order to ask again, and cannot reach the later records before the answer. These are
@@ -140,7 +140,7 @@ export class RecordedPath {
         const gaps = records.gapsBefore(record);
         if (isCertain && gaps > 0) this.#conditional.set(key, { gaps, record });
         else if (isCertain) this.#expect(record);
-        if ((gaps > 0 || !isCertain) && records.hasEffect(record)) this.#otherEffects.set(key, record);
+        else if (gaps === 0 && records.hasEffect(record)) this.#otherEffects.set(key, record);
       }
 
       if (runsAgain || tries > 1) {
@@ -180,9 +180,8 @@ export class RecordedPath {
 
     // A retry inherits the revisions, but not the numbers of the attempts.
     const isSince = (record: StepRecord): boolean =>
-      (status === "pending" || (record.attempt ?? 0) > attempt) && record.revision > revision;
-    const isOtherItem = (record: StepRecord): boolean =>
-      record.name === name && (record.digest !== digest || record.status === "pending");
+      (status === "pending" || (record.attempt ?? 0) > attempt) && this.#records.revisionOfEffect(record) > revision;
+    const isOtherItem = (record: StepRecord): boolean => record.name === name && record.digest !== digest;
     const unreached = [...this.#unreachedEffects.values(), ...this.#otherEffects.values()];
     return unreached.filter((record) => isSince(record) && !isOtherItem(record));
   }
@@ -281,7 +280,6 @@ export class RecordedPath {
     const { key, kind, digest } = record;
     this.#expectedKeys.add(key);
     this.#unreached.set(key, record);
-    this.#otherEffects.delete(key);
     if (this.#records.hasEffect(record)) this.#unreachedEffects.set(key, record);
     if (kind === "step") this.#stepsByWork.getOrInsert(`${pathNameOf(record)} ${digest}`, []).push(key);
   }

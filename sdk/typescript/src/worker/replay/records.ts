@@ -279,6 +279,13 @@ export class Records {
     return this.#byKey.values();
   }
 
+  /** Returns when the record's work was last written. An operation that runs again counts as the work inside it. */
+  revisionOfEffect({ key, status, revision }: StepRecord): number {
+    if (status !== "failed" && status !== "pending") return revision;
+    const effects = this.inside(key).filter((inner) => this.hasEffect(inner));
+    return effects.reduce((highest, inner) => Math.max(highest, this.revisionOfEffect(inner)), 0);
+  }
+
   /** Returns how many earlier records retries have dropped since this one was created. */
   gapsBefore({ attempt, number, state }: StepRecord): number {
     if (attempt !== 0) return 0;

@@ -325,7 +325,7 @@ impl Replay {
             return Ok(());
         };
 
-        let skipped = path.effects_in_place_of(record, self.records.inside(parent));
+        let skipped = path.effects_in_place_of(record, &self.records, parent);
         if skipped.is_empty() {
             return Ok(());
         }
