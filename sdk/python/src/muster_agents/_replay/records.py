@@ -274,7 +274,7 @@ class Records:
         return any(map(self.has_effect, self.children_of(record["key"])))
 
     def revision_of_effect(self, record: Record) -> int:
-        """Returns when the record's work was last written. An operation that runs again counts as the work inside it."""
+        """Returns when the work was last written. An operation that runs again counts as the work inside it."""
         if record["status"] not in ("failed", "pending"):
             return record["revision"]
         inner = filter(self.has_effect, self.children_of(record["key"]))
