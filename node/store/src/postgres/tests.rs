@@ -817,7 +817,7 @@ async fn nodes_that_start_at_once_migrate_once_and_a_newer_database_is_refused()
 
     let _none = server.query(
         "migrated",
-        "INSERT INTO muster_schema (version) VALUES (99)",
+        "INSERT INTO muster_schema (version) VALUES (999)",
     );
     open(&url).await.close().await;
     let _none = server.query(

@@ -236,7 +236,8 @@ fn a_task_is_no_longer_held_once_it_has_lost_a_worker_that_found_no_mismatch() {
     claim(&mut job, FIRST);
     write_step(&mut job);
 
-    apply(&mut job, &JobEvent::Tick, DEADLINE_MS - 1);
+    let silence = JobEvent::SocketAlive(WORKER.socket.unwrap(), at(0));
+    apply(&mut job, &silence, 2_000);
     assert_eq!(job.state.status(), TaskStatus::Pending);
     assert_eq!(job.state.current_hold(), None);
 }
