@@ -116,7 +116,7 @@ export const REPLAY_CASES = {
 
   async "a retry runs two steps again that failed in one try after some of their work"(projects) {
     const project = await projects.withWorker();
-    const deploy = (region) => step(region, noting(`build ${region}`), ["once", region, [["fatal", "down"]]]);
+    const deploy = (region) => step(region, noting(`build ${region}`), ["once", region, [["fatal", region]]]);
     const deployUs = ["catch", [deploy("us")], []];
     const task = await project.submit([["rethrow", [deploy("eu")], [deployUs]], deployUs]);
     await failureOf(task);
