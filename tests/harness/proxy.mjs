@@ -4,7 +4,7 @@ import net from "node:net";
 import { Transform } from "node:stream";
 
 export class Proxy {
-  /** Called with each piece that a client sends, which is dropped unless this returns true. */
+  /** Called with each piece that a client sends, which is dropped unless this returns true. It may be async. */
   passes = () => true;
 
   static async before(server) {
@@ -14,9 +14,8 @@ export class Proxy {
       const far = net.connect(server.port, "127.0.0.1");
       const pair = [near, far];
       proxy.pairs.add(pair);
-      near
-        .pipe(new Transform({ transform: (data, _, done) => done(null, proxy.passes(data) ? data : undefined) }))
-        .pipe(far);
+      const transform = async (data, _, done) => done(null, (await proxy.passes(data)) ? data : undefined);
+      near.pipe(new Transform({ transform })).pipe(far);
       far.pipe(near);
       for (const side of pair) {
         side.on("error", () => {});

@@ -3,6 +3,8 @@
 
 import assert from "node:assert/strict";
 import { after, before, describe, test } from "node:test";
+import { setTimeout as pause } from "node:timers/promises";
+import { Proxy } from "../harness/proxy.mjs";
 import { Server, until } from "../harness/server.mjs";
 import { Project, SHORT_GRACE } from "./lib/project.mjs";
 
@@ -77,6 +79,7 @@ const CASES = {
   "a wait from outside a race that could have changed the winner fails the task": {
     script: [["raceWithOutside", [event(1)], [sleep(2)]]],
     keepsSlot: true,
+    getsEventsSlowly: true,
     error: /the winner is uncertain/,
   },
   "a retry keeps the times of its sleep and its event": { race: [[event(3)], [sleep(4)]], isRetried: true },
@@ -130,6 +133,15 @@ describe("a worker that comes late", { timeout: 300_000 }, () => {
     await childrenEnd(hour);
   }
 
+  /** Reading events takes longer than the second that a race gives a branch without operations. */
+  async function slowDownEvents() {
+    const paths = runs.filter((run) => run.getsEventsSlowly).map(({ task }) => `/${task.id}/events`);
+    const proxy = await Proxy.before(server);
+    proxy.passes = (data) => !paths.some((path) => data.includes(path)) || pause(2_000, true);
+    closers.push(() => proxy.end());
+    await project.useUrl(proxy.url);
+  }
+
   const asClient = (body) => ({ key: project.env.MUSTER_CLIENT_KEY, body });
 
   before(async () => {
@@ -155,6 +167,7 @@ describe("a worker that comes late", { timeout: 300_000 }, () => {
       now = hour;
       if (hour < LAST_HOUR) await act(hour);
     }
+    await slowDownEvents();
     await Promise.all(LANGUAGES.map(start));
     for (const capability of LANGUAGES) await project.client.deleteRule(capability);
   });

@@ -30,6 +30,7 @@ async def answer(conversations, url):
     model = OpenAIChatModel("m", provider=OpenAIProvider(openai_client=client))
     of_pydantic = pydantic_ai.Agent(model, tools=tools)
     task = Mock()
+    task._attempt.has_steering_check = False
     task._attempt.replay.records.oldest_format = FORMAT
     answers = []
     for turns in conversations:

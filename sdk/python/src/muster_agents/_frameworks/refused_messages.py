@@ -38,7 +38,7 @@ def has_answer(turn: Turn) -> bool:
 
 
 def is_unanswered(turn: Turn) -> bool:
-    return turn["status"] != "completed" and not has_answer(turn)
+    return turn.get("status") != "completed" and not has_answer(turn)
 
 
 def failed_by_refusal(turn: Turn) -> bool:

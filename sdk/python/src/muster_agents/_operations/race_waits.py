@@ -9,6 +9,7 @@ has the rules and an example.
 """
 
 import asyncio
+import math
 
 from .._attempt.attempt import Attempt, log
 from .._replay.race_order import Position, RaceOperation
@@ -79,7 +80,7 @@ async def await_turn(
     while True:
         attempt.raise_if_ended(scope)
         if ms := _delay_ms(attempt, race_operation, is_start):
-            await attempt.changed.wait(None if ms == float("inf") else ms / 1000)
+            await attempt.changed.wait(None if ms == math.inf else ms / 1000)
             continue
         # A step that is about to start does not ask the server about the other branches. A request before
         # every step would be too slow. It is also unnecessary, because the winner is decided only when a wait
@@ -108,6 +109,8 @@ def _delay_ms(attempt: Attempt, race_operation: RaceOperation, is_start: bool) -
         # for such a competitor.
         if is_start and scope and not competitor.end and not replay.may_commit(scope):
             continue
+        if competitor.is_silent_branch and not competitor.end and _outside_wait_may_be_over(attempt):
+            return math.inf
         if ms := competitor.delay_ms(
             race_operation, replay.now(), is_replaying=_is_replaying(attempt, competitor)
         ):
@@ -117,6 +120,17 @@ def _delay_ms(attempt: Attempt, race_operation: RaceOperation, is_start: bool) -
                 attempt.wake(scope)
             return ms
     return 0
+
+
+def _outside_wait_may_be_over(attempt: Attempt) -> bool:
+    """Returns whether a restored wait outside any race is fetching its event, or storing its end."""
+    replay = attempt.replay
+    return any(
+        scope.operation.kind == "event" or scope.stored_end is not None
+        for scope in replay.working
+        if scope.is_restored and scope.operation.kind != "step"
+        if not scope.race_operation and replay.may_commit(scope)
+    )
 
 
 def _is_replaying(attempt: Attempt, competitor: RaceOperation) -> bool:

@@ -227,6 +227,11 @@ class RaceOperation:
         may_park = self.is_blocked and self.kind in ("sleep", "event", "call")
         return may_park and any(competitor._backoff_blocks_until(self) for competitor in self.competitors())
 
+    @property
+    def is_silent_branch(self) -> bool:
+        """Whether this is a restored branch without operations, which may be awaiting a wait outside the race."""
+        return self.kind == "branch" and self.clock.jumps_to_real_time and not self.children
+
     def record_outside_wait_end(self, stored: int, now: int) -> None:
         """Handles the end of a wait that was started outside the race.
 
@@ -235,7 +240,7 @@ class RaceOperation:
         wait ends.
         """
         clock = self.clock
-        if self.kind == "branch" and clock.jumps_to_real_time and not self.children:
+        if self.is_silent_branch:
             self.clock = replace(
                 clock, outside_end=max(stored, clock.position.time), runs_from=now + _START_GRACE_MS
             )

@@ -179,6 +179,15 @@ fn delay(
             let is_ready = may_be_over(state, key);
             let is_unpolled = rival.end.is_none()
                 && (is_ready == Some(true) || rival.kind == RecordKind::Message);
+            let may_await_outside = rival.is_silent_branch() && rival.end.is_none();
+            if may_await_outside && !skips_unpolled && outside_wait_may_be_over(state) {
+                // We cannot tell whether the handler is still polling that wait.
+                let delay = Delay {
+                    ms: u64::MAX,
+                    is_unpolled: true,
+                };
+                return Some((key.to_owned(), delay));
+            }
 
             // If the other branch is still replaying, we do not know yet whether it finished first.
             // Assume that it is replaying if it has records that this replay has not reached.
@@ -200,6 +209,16 @@ fn delay(
         state.wake(&rival);
     }
     Some(delay)
+}
+
+/// Returns whether a restored wait outside any race is fetching its event, or storing its end.
+fn outside_wait_may_be_over(AttemptState { replay, .. }: &AttemptState) -> bool {
+    let is_outside = |key: &&String| replay.races.get(key).is_none() && replay.may_commit(key);
+    replay.working.iter().filter(is_outside).any(|key| {
+        let scope = replay.scope(key);
+        scope.stored_end.is_some()
+            || (scope.is_restored && scope.identity.kind == RecordKind::Event)
+    })
 }
 
 /// Returns whether an operation's wait may be over, or `None` if the operation is not waiting.

@@ -151,6 +151,12 @@ pub struct RaceOperation {
 }
 
 impl RaceOperation {
+    /// Returns whether this is a restored branch without operations, which may be awaiting a wait
+    /// outside the race.
+    pub fn is_silent_branch(&self) -> bool {
+        self.kind == RecordKind::Branch && self.clock.jumps && self.inner.is_empty()
+    }
+
     /// Returns the position at which this operation's wait ends, given the stored time and number
     /// of its event.
     pub fn wait_end_position(&self, stored: u64, number: u64) -> RacePosition {
@@ -461,11 +467,9 @@ impl RaceOperations {
     /// A branch may be awaiting that wait's future, but the library cannot see which branch. So the
     /// time is noted for any branch that has not begun an operation yet.
     pub fn record_outside_end(&mut self, stored: u64, now: u64) {
-        for RaceOperation {
-            kind, clock, inner, ..
-        } in self.0.values_mut()
-        {
-            if *kind == RecordKind::Branch && clock.jumps && inner.is_empty() {
+        for operation in self.0.values_mut() {
+            if operation.is_silent_branch() {
+                let clock = &mut operation.clock;
                 clock.outside_end = Some(stored.max(clock.position.time));
                 clock.runs_from = now + START_MS;
             }

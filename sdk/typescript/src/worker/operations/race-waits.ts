@@ -112,6 +112,7 @@ function delayMs(attempt: Attempt, participant: RaceParticipant, reason: HoldRea
     // While a step outside the race is writing output, a competitor cannot store its result. That can last a long time,
     // so a step in the race does not wait for such a competitor before it starts.
     if (reason === "step" && scope && !competitor.end && !replay.mayCommit(scope)) continue;
+    if (competitor.isSilentBranch && !competitor.end && outsideWaitMayBeOver(attempt)) return Infinity;
     const ms = competitor.delayMs(participant, replay.now(), isReplaying(attempt, competitor));
     // Wake the competitor, so that it checks the time. If the machine was suspended, its timer may be due without
     // having fired.
@@ -120,6 +121,15 @@ function delayMs(attempt: Attempt, participant: RaceParticipant, reason: HoldRea
   }
 
   return 0;
+}
+
+/** Whether a restored wait outside any race is fetching its event, or storing its end. */
+function outsideWaitMayBeOver({ replay }: Attempt): boolean {
+  return replay.working
+    .values()
+    .filter((scope) => scope.isRestored && scope.operation.kind !== "step")
+    .filter((scope) => !scope.participant && replay.mayCommit(scope))
+    .some((scope) => scope.operation.kind === "event" || scope.storedEnd !== undefined);
 }
 
 /**

@@ -235,13 +235,18 @@ export class RaceParticipant {
     return [...this.competitors()].some((competitor) => competitor.#backoffHoldsUntil(this) > 0);
   }
 
+  /** Whether this is a restored branch without operations, which may be awaiting a wait outside the race. */
+  get isSilentBranch(): boolean {
+    return this.kind === "branch" && Boolean(this.clock.jumps) && this.children.size === 0;
+  }
+
   /**
    * Notes that a wait outside the race has ended. If this branch has no open operations and continues right afterwards,
    * it was probably awaiting that wait, so its clock takes the wait's end time.
    */
   recordOutsideWaitEnd(storedAt: number, now: number): void {
     const { clock } = this;
-    if (this.kind === "branch" && clock.jumps && this.children.size === 0) {
+    if (this.isSilentBranch) {
       this.clock = { ...clock, outsideEnd: Math.max(storedAt, clock.position.time), runsFrom: now + START_MS };
     }
   }
