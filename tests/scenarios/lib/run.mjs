@@ -1,7 +1,7 @@
 // Runs one scenario with its own owner and worker process, and writes down everything that can be observed.
 
 import { randomUUID } from "node:crypto";
-import { isDeepStrictEqual } from "node:util";
+import { inspect, isDeepStrictEqual } from "node:util";
 import { sleep, until } from "../../harness/server.mjs";
 import { Project } from "../../libraries/lib/project.mjs";
 import { awaitsServer } from "../checker/check.mjs";
@@ -94,7 +94,7 @@ export class Run {
       await this.market?.noteLedger();
       this.note("finished");
     } catch (error) {
-      if (!(error instanceof Ended)) this.note("error", { message: error.stack });
+      if (!(error instanceof Ended)) this.note("error", { message: inspect(error) });
     } finally {
       this.pages.abort();
       for (const worker of this.workers) await worker.stop();
@@ -122,7 +122,7 @@ export class Run {
     if (!op || this.#interruptions.has(op.id)) return;
     this.#interruptions.set(op.id, true);
     interrupt(this, op, effect.task, killWorker)
-      .catch((error) => this.note("error", { message: error.stack }))
+      .catch((error) => this.note("error", { message: inspect(error) }))
       .finally(() => this.#interruptions.set(op.id, false));
   }
 
