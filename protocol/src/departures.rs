@@ -69,10 +69,7 @@ pub fn require_not_removed(
 /// task from a shared queue is not an order, because another agent can claim it.
 #[must_use]
 pub fn order_outcome(provider: &Agent, task: &Task) -> Option<TaskOutcome> {
-    let is_order = task
-        .queue
-        .as_ref()
-        .is_none_or(|record| record.options.policy.has_named_provider);
+    let is_order = task.queue.options.policy.has_named_provider;
     if !is_order || provider.shares_owner_with(task.client, task.client_owner) {
         return None;
     }
@@ -92,8 +89,7 @@ pub fn order_outcome(provider: &Agent, task: &Task) -> Option<TaskOutcome> {
 /// the client's owner may run it, because it releases or reverses what the banned agent has left.
 #[must_use]
 pub fn outlives_banned_client(task: &Task) -> bool {
-    let audience = task.queue.as_ref().map(|record| record.options.audience);
-    task.cleanup().is_some() && matches!(audience, Some(QueueAudience::Owner(_)))
+    task.cleanup().is_some() && matches!(task.queue.options.audience, QueueAudience::Owner(_))
 }
 
 /// Returns how to end an open task that `agent` has submitted, if the task was created for a

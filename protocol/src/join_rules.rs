@@ -212,6 +212,7 @@ mod tests {
     use crate::agents::account::Scopes;
     use crate::base::ids::{CredentialId, NegotiationId, PaymentChannelId, TaskId, UserId};
     use crate::base::time::Timestamp;
+    use crate::tasks::record::claim_kind::ClaimKind;
 
     fn agent_id(n: u8) -> AgentId {
         AgentId::new(Timestamp::from_unix_ms(1), [n; 10])
@@ -304,7 +305,8 @@ mod tests {
             client: agent_id(1),
             client_owner: Some(user_id(1)),
             provider: agent_id(2),
-            is_queued: false,
+            claim: ClaimKind::NotBegun,
+            has_plain_chunk_keys: false,
             parent: None,
         };
 
@@ -446,7 +448,8 @@ mod tests {
             client: agent_id(1),
             client_owner: Some(user_id(1)),
             provider: agent_id(2),
-            is_queued: false,
+            claim: ClaimKind::NotBegun,
+            has_plain_chunk_keys: false,
             parent: None,
         };
 

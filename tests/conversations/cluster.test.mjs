@@ -230,7 +230,6 @@ describe("conversations on a cluster", () => {
     const someBackend = async (condition) =>
       (await postgres.query(`SELECT 1 FROM pg_stat_activity WHERE datname = current_database() AND ${condition}`))
         .length > 0;
-    // A direct task has no row for its stream yet.
     for (const terms of [{}, { provider_agent_id: worker.agent.id }]) {
       const [task, claim] = [await fleet.give(terms), await worker.next()];
       await postgres.query("INSERT INTO gate VALUES (1)");

@@ -103,7 +103,7 @@ export async function plantTurn(fleet, who, word) {
   return { chat, tasks: [first, turn, child] };
 }
 
-/** An ended task that `provider` has done, with all that a direct task can have. Its meter is the provider's data. */
+/** An ended task that `provider` has done, with all that a plain task can have. Its meter is the provider's data. */
 export async function plantTask(fleet, provider, word, { ok }, meter = word("meter")) {
   const { client } = fleet;
   const task = await ok(client, "POST /tasks", {

@@ -8,7 +8,7 @@ files_of() {
     clients)
       # Copying a store needs both stores, so that file runs only with PostgreSQL.
       lines sdk/tests/*.test.mjs tests/*/*.test.mjs | not_in "${heavy_parts[@]}" | grep -vxF tests/compat/copy.test.mjs
-      lines postgres:tests/{queues/claims,conversations/conversations}.test.mjs
+      lines postgres:tests/{queues/claims,conversations/conversations,tasks/named-provider}.test.mjs
       ;;
     protocols)
       lines tests/rest/{http2,hangups,openapi}.test.mjs tests/phoenix/{websocket-frames,longpoll-clients}.test.mjs

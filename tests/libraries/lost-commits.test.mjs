@@ -105,13 +105,13 @@ describe("a failover that loses commits", { concurrency: true, timeout: 400_000 
       const runs = await Promise.all(projects.map(beginTasks));
       const raw = await rawParties(node);
       const leased = await raw.claim();
-      const direct = await node.task(raw.client, raw.worker);
+      const named = await node.task(raw.client, raw.worker);
       const ended = await node.task(raw.client, raw.worker);
-      for (const task of [direct, ended]) await node.emit(task, raw.worker, "1 ");
+      for (const task of [named, ended]) await node.emit(task, raw.worker, "1 ");
 
       const whileLagging = async () => {
         await Promise.all(runs.map((run) => run.whileLagging()));
-        await node.emit(direct, raw.worker, "2 ");
+        await node.emit(named, raw.worker, "2 ");
         await raw.call(raw.worker, "PUT", `/${ended.id}/complete`, { output: 1 });
       };
       await lossyFailover(cluster.postgres, cluster.network, whileLagging, () => node.kill());
@@ -123,13 +123,13 @@ describe("a failover that loses commits", { concurrency: true, timeout: 400_000 
       assert.equal(await holdReason(() => raw.read(ended)), "possible_loss");
 
       // No node has survived, and a worker's evidence decides only about the worker's own tasks.
-      for (const task of [leased, direct]) {
+      for (const task of [leased, named]) {
         assert.ok((await complete(task)).error);
         assert.equal(await holdReason(() => raw.read(task)), "possible_loss");
       }
 
       await releaseAll(node);
-      assert.ok((await complete(direct)).data.possible_loss_at);
+      assert.ok((await complete(named)).data.possible_loss_at);
       assert.ok((await raw.call(raw.worker, "POST", `/${leased.id}/claim`, {})).attempt > 1_000);
     });
   });
@@ -154,23 +154,22 @@ describe("a failover that loses commits", { concurrency: true, timeout: 400_000 
       await call(worker, "POST", `/${notified.id}/release`, { events: { paid: 0 } });
       const ended = await claimOnSocket(await raw.submit());
       const unclaimed = await raw.submit();
-      const direct = await node.task(client, worker);
-      const cancelledDirect = await node.task(client, worker);
+      const named = await node.task(client, worker);
+      const cancelledNamed = await node.task(client, worker);
       const unloaded = await node.task(client, worker);
-      for (const task of [unaffected, streaming, direct, unloaded, cancelledDirect])
-        await node.emit(task, worker, "1 ");
+      for (const task of [unaffected, streaming, named, unloaded, cancelledNamed]) await node.emit(task, worker, "1 ");
 
       let lostClaim;
       let uncreated;
       await lossyFailover(cluster.postgres, cluster.network, async () => {
-        // Only the ending of this direct task is lost, and its stream leaves the memory before the failover.
+        // Only the ending of this task is lost, and its stream leaves the memory before the failover.
         const loadedCount = await metric(node, "muster_streams");
         await call(worker, "PUT", `/${unloaded.id}/complete`, { output: 1 });
         const isUnloaded = async () => (await metric(node, "muster_streams")) < loadedCount;
         await until("the ended stream is unloaded", isUnloaded, RECOVERY_MS);
 
-        for (const task of [streaming, direct]) await node.emit(task, worker, "2 ");
-        for (const task of [cancelled, cancelledDirect]) await call(client, "POST", `/${task.id}/cancel`, {});
+        for (const task of [streaming, named]) await node.emit(task, worker, "2 ");
+        for (const task of [cancelled, cancelledNamed]) await call(client, "POST", `/${task.id}/cancel`, {});
         await call(client, "POST", `/${answered.id}/answers`, { answers: [{ question: "go", value: true }] });
         await call(client, "POST", `/${notified.id}/events`, { name: "paid", body: 1 });
         await line.say("complete", ended, { output: 1 });
@@ -178,10 +177,10 @@ describe("a failover that loses commits", { concurrency: true, timeout: 400_000 
         uncreated = await claimOnSocket(await raw.submit());
       });
 
-      for (const task of [cancelled, cancelledDirect]) await raw.reaches(task, "cancelled");
+      for (const task of [cancelled, cancelledNamed]) await raw.reaches(task, "cancelled");
       for (const task of [streaming, ended.task, answered, notified, unclaimed])
         assert.equal(await holdReason(() => raw.read(task)), "commits_lost");
-      for (const task of [direct, unloaded]) {
+      for (const task of [named, unloaded]) {
         await raw.reaches(task, "failed");
         assert.equal((await raw.read(task)).error.type, "commits_lost");
       }

@@ -312,7 +312,7 @@ describe("claims", () => {
     assert.deepEqual(await second.say("complete", { task }), {});
   });
 
-  test("a task that names its provider is direct, unless it asks for a lease or a delay", async () => {
+  test("a task that names its provider has no lease and no delay, unless it asks for them", async () => {
     const fleet = await world.fleet();
     const [agent, other] = [await fleet.agent(), await fleet.agent()];
     const [provider, named] = [await fleet.line(agent), { provider_agent_id: agent.id }];
@@ -334,7 +334,7 @@ describe("claims", () => {
     assert.equal((await fleet.ok(other, `PUT /${delayed.id}/fail`, { reason: "no" })).status, "failed");
     assert.deepEqual(await provider.say("fail", { task: plain }, { error: "no" }), {});
     const ended = await fleet.show(plain);
-    assert.deepEqual([ended.error_reason, "attempt" in ended], ["no", false]);
+    assert.deepEqual([ended.error_reason, ended.attempt], ["no", 1]);
   });
 
   test("a node that starts again gives out what its sockets held", async () => {

@@ -41,9 +41,9 @@ describe("queues on a cluster", () => {
     const rules = new Rules(fleet, world.two);
     await rules.set("jobs", { open: 5 });
     const queued = (at) => fleet.ask(client, "POST", { capability }, { at });
-    const direct = (at) => fleet.ask(client, "POST", { capability, provider_agent_id: provider.id }, { at });
+    const named = (at) => fleet.ask(client, "POST", { capability, provider_agent_id: provider.id }, { at });
     const turn = (at, n) => new Chat(fleet, `chat-${n}`).trySend("Hi", {}, { at });
-    for (const ways of [[queued], [queued, direct, turn, queued]]) {
+    for (const ways of [[queued], [queued, named, turn, queued]]) {
       const answers = await Promise.all(range(100).map((n) => ways[n % ways.length](world.nodes[n % 3], n)));
       const admitted = answers.filter(({ status }) => status < 300).map(({ data }) => data.id);
       assert.deepEqual(

@@ -89,7 +89,7 @@ describe("events", () => {
     );
   });
 
-  test("that come after a timeout are kept, and a direct task stays one", async () => {
+  test("that come after a timeout are kept, and none begins a task that names its provider", async () => {
     const { fleet, worker, claimed, send, park, untaken, waits } = await working();
     const claim = await claimed();
     await park(claim, { paid: 0 }, { sleep_ms: DAY_MS });
@@ -100,13 +100,13 @@ describe("events", () => {
     assert.deepEqual(await untaken(claim.task), ['{"late":true}']);
 
     const provider = await fleet.agent();
-    const direct = await fleet.give({ provider_agent_id: provider.id });
-    await send(direct, "paid");
-    assert.deepEqual(await fleet.show(direct).then(({ status, attempt }) => [status, attempt]), ["pending", undefined]);
-    await fleet.ok(provider, `POST /${direct.id}/release`, { events: { paid: 1 } });
-    assert.deepEqual(await waits(direct), ["event"]);
-    await send(direct, "paid");
-    assert.deepEqual(await waits(direct), []);
+    const named = await fleet.give({ provider_agent_id: provider.id });
+    await send(named, "paid");
+    assert.deepEqual(await fleet.show(named).then(({ status, attempt }) => [status, attempt]), ["pending", 0]);
+    await fleet.ok(provider, `POST /${named.id}/release`, { events: { paid: 1 } });
+    assert.deepEqual(await waits(named), ["event"]);
+    await send(named, "paid");
+    assert.deepEqual(await waits(named), []);
   });
 
   test("do not steer, answer or become a turn, and end users neither send nor see them", async () => {

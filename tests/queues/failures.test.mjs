@@ -157,7 +157,7 @@ describe("failed tasks", () => {
     }
   });
 
-  test("the error of a direct task that met its deadline names the refusal too", async () => {
+  test("the error of a task that names its provider and met its deadline names the refusal too", async () => {
     const fleet = await world.fleet();
     const agent = await fleet.agent();
     const task = await fleet.give({ provider_agent_id: agent.id, deadline_ms: 60_000 });

@@ -80,12 +80,9 @@ describe("a queue whose statistics show it empty", () => {
     let ended = 0;
     await fleet.worker({ slots: 4, does: (claim, line) => line.say("complete", claim).then(() => (ended += 1)) });
     await until("the other tasks have ended", () => ended === TASKS - 2);
-    const pollsDirectTasks = (statement) => /wanted\.value.*handoffs/.test(statement["Query Text"]);
-    await until(
-      "the node has polled",
-      () => sleep(250).then(() => statementsSince(offset).some(pollsDirectTasks)),
-      60_000,
-    );
+    const pollsLanes = (statement) => /wanted\.value.*min\(turn\)/.test(statement["Query Text"]);
+    const hasPolled = () => sleep(250).then(() => statementsSince(offset).some(pollsLanes));
+    await until("the node has polled", hasPolled, 60_000);
 
     const ofQueue = statementsSince(offset).filter((statement) => OF_QUEUE.test(statement["Query Text"]));
     assert.ok(

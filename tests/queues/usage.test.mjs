@@ -260,7 +260,7 @@ describe("usage", () => {
     await becomes(() => questions(raised), 0);
   });
 
-  test("under a rule's budget lets a task ask that is in no queue", async () => {
+  test("under a rule's budget lets a task ask whose provider has not asked for a claim", async () => {
     const { fleet, rules } = await working();
     await rules.set("daily", { use: { cost: 1 }, every: "day", then: "ask" });
     const provider = await fleet.agent();

@@ -81,7 +81,7 @@ describe("erasure", () => {
   test("the key of a deleted task is rejected", async () => {
     const fleet = await world.fleet();
     const provider = await world.server.agent({ capabilities: [fleet.capability] });
-    const variants = { queued: {}, large: { input: "x".repeat(70_000) }, direct: { provider_agent_id: provider.id } };
+    const variants = { queued: {}, large: { input: "x".repeat(70_000) }, named: { provider_agent_id: provider.id } };
     const bodies = Object.entries(variants).flatMap(([name, fields]) =>
       [1, 2, 3].map((number) => ({ capability: fleet.capability, ...fields, key: `${name}-${number}` })),
     );

@@ -131,8 +131,8 @@ test("each library's worker replays, and its readers start over", async (t) => {
 test("no worker continues after the output that a restore has lost", async (t) => {
   const { server, fleet, backUp, restore } = await operate(t);
   const agent = await fleet.agent();
-  const direct = () => fleet.give({ provider_agent_id: agent.id });
-  const [queued, pending, begun, pooled] = [await fleet.give(), await direct(), await direct(), await direct()];
+  const named = () => fleet.give({ provider_agent_id: agent.id });
+  const [queued, pending, begun, pooled] = [await fleet.give(), await named(), await named(), await named()];
   const running = await claimOf(fleet, agent, await fleet.give());
   const once = await claimOf(fleet, agent, await fleet.give({ tries_max: 1 }));
   await write(fleet, agent, { task: begun }, "kept");

@@ -42,8 +42,8 @@ async function mentionFiles() {
 async function failTasks() {
   const { client, provider } = files.parties;
   const [stranger] = await select("id", `agents WHERE owner <> (SELECT owner FROM agents WHERE id = ${id(client)})`);
-  const [sold, direct, exhausted, own] = await select("id", "tasks WHERE status = 'failed' AND queue IS NOT NULL");
-  failed = { sold, direct, exhausted, own, stranger };
+  const [sold, recordless, exhausted, own] = await select("id", "tasks WHERE status = 'failed' AND queue IS NOT NULL");
+  failed = { sold, recordless, exhausted, own, stranger };
 
   const tries = [
     { agent_id: stranger.id, reason: "failed" },
@@ -52,7 +52,7 @@ async function failTasks() {
   const record = { terms: { circle: "anybody" } };
   for (const [task, worker, error, queue] of [
     [sold, stranger, WHOLE_ERROR, json(record)],
-    [direct, stranger, WHOLE_ERROR, "NULL"],
+    [recordless, stranger, WHOLE_ERROR, "NULL"],
     [exhausted, provider, { details: { tries, last_error: WHOLE_ERROR } }, json({ ...record, is_dead_letter: true })],
     [own, provider, WHOLE_ERROR, json(record)],
   ])
@@ -134,7 +134,7 @@ test("open tasks and schedules hold the files that they mention and may read", a
 test("a seller's traceback moves out of the error that its buyer reads", async () => {
   const column = async (name, task) => JSON.parse(await store.sql(`SELECT ${name} FROM tasks WHERE id = ${id(task)}`));
   assert.deepEqual(await column("error", failed.sold), PUBLIC_ERROR);
-  assert.deepEqual(await column("error", failed.direct), PUBLIC_ERROR);
+  assert.deepEqual(await column("error", failed.recordless), PUBLIC_ERROR);
   assert.deepEqual((await column("error", failed.exhausted)).details.last_error, PUBLIC_ERROR);
   assert.deepEqual(await column("error", failed.own), WHOLE_ERROR);
 

@@ -210,7 +210,7 @@ test("a node that drains says how far it came, in a way that no balancer repeats
   await stopping;
 });
 
-describe("lines of a queued task", () => {
+describe("lines of a claimed task", () => {
   const world = onQueues();
 
   test("all carry the attempt that the query names", async () => {

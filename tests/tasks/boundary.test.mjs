@@ -89,7 +89,7 @@ describe("between a buyer and a seller", () => {
   });
 
   for (const hasStarted of [false, true]) {
-    test(`the traceback of a direct task stays with the seller (${hasStarted ? "running" : "pending"})`, async () => {
+    test(`a named provider's traceback stays with the seller (${hasStarted ? "running" : "pending"})`, async () => {
       const [buyer, seller] = [await world.fleet(), await world.fleet()];
       const plain = await seller.agent();
       const task = await buyer.give({ capability: seller.capability, provider_agent_id: plain.id });
@@ -101,9 +101,8 @@ describe("between a buyer and a seller", () => {
       const stream = await buyer.line(buyer.client, { topic: `task_stream:${task.id}`, mount: "/socket/agent" });
       if (hasStarted) await seller.ok(plain, `POST /${task.id}/chunk`, { content: "draft" });
 
-      // A direct task is never tried again, whatever its provider asks for.
       const error = { ...ERROR, stack: SECRET };
-      assert.equal((await sellersLine.push("error", { error, retry: true })).task.status, "failed");
+      assert.equal((await sellersLine.push("error", { error })).task.status, "failed");
       assert.deepEqual(await buyersLine.next("error"), PUBLIC_ERROR);
       assertKeptPrivate(await buyersLine.next("task_failed"), await stream.next("stream.error"));
       assert.deepEqual((await buyer.show(task)).error, PUBLIC_ERROR);
@@ -247,9 +246,9 @@ describe("between a buyer and a seller", () => {
     }
 
     const plain = await seller.agent();
-    const direct = await rest.ok("POST", `/agents/${plain.id}/hire`, buyer.client, { queue: true });
-    await rest.ok("POST", `/hirings/${direct.hiring.id}/failure`, plain, { error: ERROR });
-    const shown = await rest.ok("GET", `/hirings/${direct.hiring.id}`, buyer.client);
+    const hired = await rest.ok("POST", `/agents/${plain.id}/hire`, buyer.client, { queue: true });
+    await rest.ok("POST", `/hirings/${hired.hiring.id}/failure`, plain, { error: ERROR });
+    const shown = await rest.ok("GET", `/hirings/${hired.hiring.id}`, buyer.client);
     assert.deepEqual([shown.hiring.status, shown.task.error], ["failed", PUBLIC_ERROR]);
   });
 

@@ -426,9 +426,11 @@ describe("tasks", () => {
         assert.deepEqual([lost.status, lost.error.details.status], [409, status]);
       assert.equal((await world.ok("GET", `/tasks/${task.id}`, client)).status, status);
       const timeline = await world.ok("GET", `/tasks/${task.id}/timeline`, client);
+      // The provider's ending also begins the task.
+      const start = status === "cancelled" ? [] : ["task_started"];
       assert.deepEqual(
         timeline.map((entry) => entry.event),
-        ["task_created", `task_${status}`],
+        ["task_created", ...start, `task_${status}`],
       );
       await until("the end", () => reader.ends.length > 0);
       assert.deepEqual(

@@ -97,7 +97,7 @@ describe("stored warnings", () => {
     assert.match(stderr, /^Warning: Something happened\. Do this\. \[odd\]$/m);
   });
 
-  test("a direct task takes a warning, whose text a buyer of another owner does not see", async () => {
+  test("a named provider can add a warning, whose text a buyer of another owner does not see", async () => {
     const [buyers, sellers] = [await world.fleet(), await world.fleet()];
     const seller = await sellers.agent();
     const task = await buyers.give({ provider_agent_id: seller.id, capability: sellers.capability });
@@ -199,11 +199,12 @@ describe("why a task has no worker", () => {
     await world.advance(1_000);
     await explains(fleet, restricted, "no_worker_allowed");
     await explains(fleet, cheap, "no_worker_price");
-    await explains(fleet, addressed, "no_worker");
+    // An agent without handlers may work without a connection, so its absence is reported later.
+    assert.equal(codesOf(await fleet.show(addressed)), "");
 
-    const direct = await fleet.give({ provider_agent_id: absent.id });
+    const plain = await fleet.give({ provider_agent_id: absent.id });
     await world.advance(30_000);
-    await explains(fleet, direct, "no_worker");
+    for (const task of [addressed, plain]) await explains(fleet, task, "no_worker");
   });
 });
 
@@ -291,7 +292,7 @@ describe("warnings about work that changes hands or never ends", () => {
     assert.equal(await statusOf(paid), "acknowledged");
   });
 
-  test("a task that names a provider fails after the default deadline, also if it bypasses the queues", async () => {
+  test("a task that names a provider fails after the default deadline, whether or not it has begun", async () => {
     const fleet = await world.fleet();
     const { agent } = await fleet.line(await fleet.agent());
     const order = (terms) => fleet.give({ provider_agent_id: agent.id, ...terms });
@@ -300,7 +301,7 @@ describe("warnings about work that changes hands or never ends", () => {
     await fleet.ok(agent, `POST /${running.id}/chunk`, { content: "a" });
     const { attempt } = await fleet.ok(agent, `POST /${waiting.id}/claim`);
     await fleet.ok(agent, `POST /${waiting.id}/release`, { attempt, events: { go: 0 } });
-    assert.equal(pending.attempt, undefined, "the task is direct");
+    assert.equal(Date.parse(pending.deadline_at) - Date.parse(pending.created_at), 7 * DAY_MS);
 
     await world.advance(7 * DAY_MS - 60_000);
     assert.equal((await fleet.show(running)).status, "in_progress");

@@ -96,12 +96,7 @@ impl Admin {
 
         let reader = TaskReader::administrator(user);
         let usage = self.core.usage.task_usage(task, reader).await?;
-        let mut awaited_events: Vec<String> = task
-            .queue
-            .iter()
-            .flat_map(|record| &record.waits.awaited_events)
-            .cloned()
-            .collect();
+        let mut awaited_events = Vec::from_iter(task.queue.waits.awaited_events.iter().cloned());
         if !tasks.access.may_see_work(task, inspector).await? {
             awaited_events.retain(|name| !is_workers_event(name));
         }
@@ -129,7 +124,7 @@ impl Admin {
             waiting_for_cleanup: task.awaited_cleanup().cloned(),
             last_seq: output.as_ref().map_or(0, |output| output.last_seq),
             parts: output.and_then(|output| output.parts),
-            questions: view.questions.into_iter().flatten().cloned().collect(),
+            questions: view.questions.into_iter().cloned().collect(),
             awaited_events,
             events,
             error_reason: view.error_reason,

@@ -1,5 +1,5 @@
-//! Collects the facts that explain why no worker claims a queued task: the agents that are online,
-//! and their workers on all nodes. [`muster_protocol::admin::unclaimable`] judges the facts.
+//! Collects the facts that explain why no worker claims a task: the agents that are online, and
+//! their workers on all nodes. [`muster_protocol::admin::unclaimable`] judges the facts.
 //!
 //! An agent's *pool* is the set of its connected workers. A worker that polls over HTTP has no
 //! connection while it is busy, and is known only by its *lease*, which is a claim without a
@@ -11,7 +11,7 @@ use std::sync::Arc;
 use muster_platform::cache::Cache;
 use muster_protocol::admin::live::LiveRow;
 use muster_protocol::admin::unclaimable::{
-    AgentWorkers, ClaimObstacle, OnlineAgents, about_awaited_cleanup, is_overdue_direct_task,
+    AgentWorkers, ClaimObstacle, OnlineAgents, about_awaited_cleanup, is_overdue_for_provider,
     may_report_offline_provider, record_if_overdue,
 };
 use muster_protocol::agents::agent::Agent;
@@ -91,17 +91,16 @@ impl Admin {
         Ok(warning.map(|warning| about_awaited_cleanup(warning, &cleanup)))
     }
 
-    /// Returns a warning if the task is waiting in a queue and no connected worker may claim it. The
-    /// warning is based only on the agents that the task's client may see.
+    /// Returns a warning if the task is waiting and no connected worker may claim it. The warning is
+    /// based only on the agents that the task's client may see.
     async fn explain_unclaimed(&self, task: &Task) -> StoreResult<Option<WarningView>> {
         let now = self.core.environment.now();
-        if is_overdue_direct_task(task, now) {
+        if is_overdue_for_provider(task, now) {
             let reports_offline = may_report_offline_provider(task, now);
             let obstacle =
                 Box::pin(self.provider_obstacle(task.provider, task, reports_offline)).await?;
-            return Ok(
-                obstacle.map(|obstacle| obstacle.to_warning(&task.capability, task.created_at))
-            );
+            let since = task.queue.available_at;
+            return Ok(obstacle.map(|obstacle| obstacle.to_warning(&task.capability, since)));
         }
 
         let Some(record) = record_if_overdue(task, now) else {

@@ -147,12 +147,8 @@ impl Context {
 
     /// Gives a warning to a task that is not stored yet, and counts the warning.
     pub(crate) fn warn_new_task(&self, task: &mut Task, warning: TaskWarning) {
-        let Some(record) = &mut task.queue else {
-            return;
-        };
-
         let label = [("code", warning.metric_label())];
         self.metrics.task_warnings.get_or_create(&label).inc();
-        record.warnings.push(warning);
+        task.queue.warnings.push(warning);
     }
 }

@@ -88,12 +88,12 @@ pub struct QueueSettings {
     /// How long a disconnected worker has to reconnect before its tasks return to the queue. The
     /// worker can reconnect to any node.
     pub grace_ms: u32,
-    /// The maximum number of unfinished tasks that one user's agents can have in queues. Further
+    /// The maximum number of unfinished tasks that one user's agents can have. Further
     /// tasks are rejected with `limit_reached`. This setting also applies to realtime channels,
     /// where messages can be queued for a group of subscribers. Each app can queue this many
     /// messages. Further messages are rejected with `queue_full`.
     pub open_per_owner_max: u64,
-    /// The maximum number of queued tasks that the workers of one agent can run at once. At the
+    /// The maximum number of claimed tasks that the workers of one agent can run at once. At the
     /// limit, the agent receives no new tasks. In a cluster, each node applies the limit separately
     /// to the workers that are connected to it.
     pub claims_per_agent_max: usize,

@@ -163,8 +163,7 @@ impl StrangerStorage {
             return Ok(());
         };
 
-        let record = task.queue.as_ref();
-        let enters_pool = record.is_some_and(|record| record.links.has_foreign_parent());
+        let enters_pool = task.queue.links.has_foreign_parent();
         let try_add = |pool: &mut PoolEstimate| {
             let share_bytes = if enters_pool {
                 pool.share_bytes(limit.value)

@@ -29,7 +29,7 @@ impl EarlierTurns {
     }
 
     pub(super) fn app_options(&self) -> Option<Box<AppOptions>> {
-        self.user_turn.as_ref()?.queue.as_ref()?.app_options.clone()
+        self.user_turn.as_ref()?.queue.app_options.clone()
     }
 
     /// Fills in the target (the capability or agent) of a request that names none.

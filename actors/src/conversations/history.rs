@@ -254,7 +254,7 @@ impl Conversations {
         requester: TaskRequester<'_>,
         task: &Task,
     ) -> Result<(Vec<Turn>, Option<TaskId>), Refusal> {
-        let previous = task.queue.as_ref().and_then(|record| record.links.previous);
+        let previous = task.queue.links.previous;
         let Some((conversation, previous)) = task.conversation_if_turn().zip(previous) else {
             return Ok((Vec::new(), None));
         };
@@ -399,8 +399,7 @@ impl Conversations {
     /// Returns whether the caller has another owner, and has not run this turn. Most turns have
     /// nothing to hide, and need no lookup of the caller's owner.
     async fn is_outside_turn(&self, principal: &Principal, turn: &Task) -> StoreResult<bool> {
-        let record = turn.queue.as_ref();
-        let has_asked_staff = record.is_some_and(|record| record.waits.involves_staff());
+        let has_asked_staff = turn.queue.waits.involves_staff();
         let is_party = principal
             .agent
             .is_some_and(|agent| agent == turn.client || Some(agent) == turn.last_working_agent());

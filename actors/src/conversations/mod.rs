@@ -179,10 +179,12 @@ impl Conversations {
             .iter()
             .rev()
             .map(|task| {
-                (
-                    *task,
-                    JobEvent::End(TaskOutcome::cancelled(None), cancelled_by),
-                )
+                let ending = JobEvent::End {
+                    outcome: TaskOutcome::cancelled(None),
+                    by: cancelled_by,
+                    provider: None,
+                };
+                (*task, ending)
             })
             .collect();
 

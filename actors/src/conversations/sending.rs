@@ -230,12 +230,10 @@ impl Conversations {
             .build_turn_task(sender, task_request, input, links)
             .await?;
 
-        if let Some(record) = &mut task.queue {
-            record.set_options_source(
-                sender.end_user().map(|_| Respondent::Client),
-                request.is_forwarded,
-            );
-        }
+        task.queue.set_options_source(
+            sender.end_user().map(|_| Respondent::Client),
+            request.is_forwarded,
+        );
 
         let _quota_guard = self.admit_end_user(sender, &task).await?;
         for warning in &request.warnings {
@@ -432,19 +430,19 @@ impl Conversations {
         if let Some((origin, key)) = origin.as_ref().zip(request.key.as_ref()) {
             task.set_key_seed(origin.task.key_seed_for_sent(id.as_bytes(), key));
         }
-        if let Some(record) = &mut task.queue {
-            record.is_instruction = is_instruction;
-            record.post_chain = origin.and_then(|origin| origin.chain).map(Box::new);
-            record.app_options = app_options;
-            // Record who set the turn's options: the backend (`Owner`) or the end user (`Client`).
-            if has_backend_options {
-                record.set_options_source(Some(Respondent::Owner), false);
-            } else {
-                record.set_options_source(
-                    sender.end_user().map(|_| Respondent::Client),
-                    request.is_forwarded,
-                );
-            }
+
+        let record = &mut task.queue;
+        record.is_instruction = is_instruction;
+        record.post_chain = origin.and_then(|origin| origin.chain).map(Box::new);
+        record.app_options = app_options;
+        // Record who set the turn's options: the backend (`Owner`) or the end user (`Client`).
+        if has_backend_options {
+            record.set_options_source(Some(Respondent::Owner), false);
+        } else {
+            record.set_options_source(
+                sender.end_user().map(|_| Respondent::Client),
+                request.is_forwarded,
+            );
         }
 
         let admitted = match self.admit_end_user(sender, &task).await {

@@ -29,7 +29,7 @@ impl TurnSender<'_> {
     }
 
     /// Builds a store query that finds the capabilities to which this sender can send tasks.
-    /// Returns `None` if no worker could run a queued task from this sender.
+    /// Returns `None` if no worker could run a task from this sender.
     pub(super) fn capability_search(self) -> Option<CapabilitySearch> {
         let task_request = match self {
             Self::Agent(_) => TaskRequest::default(),
@@ -37,7 +37,7 @@ impl TurnSender<'_> {
         };
         let client = self.agent();
         let record =
-            QueueRecord::from_request(&task_request, client.owner, Timestamp::default()).ok()??;
+            QueueRecord::from_request(&task_request, client.owner, Timestamp::default()).ok()?;
         Some(CapabilitySearch {
             client: client.id,
             audience: record.options.audience,

@@ -141,7 +141,7 @@ impl Conversations {
         };
 
         let record = self.context.store.task_without_input(*running).await?.queue;
-        if record.is_some_and(|record| record.waits.involves_staff()) {
+        if record.waits.involves_staff() {
             return Ok(true);
         }
 

@@ -138,20 +138,17 @@ impl Erasure {
     }
 
     /// Ends an erased account's involvement in an open task. Normally, the task is cancelled. The
-    /// exception is a queued task that the account was running for someone else. If other agents
-    /// may run that task, it returns to its queue.
+    /// exception is a task that the account was running for someone else. If other agents may
+    /// run that task, it returns to its queue.
     async fn end_open_task(&self, task: &Task, accounts: &[AccountId]) -> Result<(), Refusal> {
         if accounts.contains(task.client.as_bytes()) {
             return self.cancel(task.id, "its client was deleted").await;
         }
 
-        let Some(record) = task
-            .queue
-            .as_ref()
-            .filter(|record| !record.options.policy.has_named_provider)
-        else {
+        let record = &task.queue;
+        if record.options.policy.has_named_provider {
             return self.cancel(task.id, "its provider was deleted").await;
-        };
+        }
 
         let release = WorkerAction::Release {
             delay_ms: None,

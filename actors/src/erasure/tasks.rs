@@ -160,8 +160,7 @@ impl Erasure {
             let Some(task) = if_found(self.core.store.task_without_input(id).await)? else {
                 continue;
             };
-            let is_erased = task.queue.is_some_and(|record| record.is_erased);
-            if !is_erased {
+            if !task.queue.is_erased {
                 remaining.push(id);
             }
         }

@@ -29,10 +29,7 @@ pub(super) const STORED_WITHIN_MS: i64 = 600_000;
 /// tasks, the party may also read the files of those tasks.
 #[must_use]
 pub fn reader_for(party: FileParty, task: &Task) -> FileReader {
-    let earlier = task
-        .queue
-        .iter()
-        .flat_map(|record| record.retry_of.iter().chain(&record.continues));
+    let earlier = task.queue.retry_of.iter().chain(&task.queue.continues);
     let tasks = [task.id].into_iter().chain(earlier.copied()).collect();
     let scope = TaskScope {
         tasks,
@@ -57,10 +54,7 @@ pub fn party_of(principal: &Principal) -> Option<FileParty> {
 
 /// Returns whether the task is open, and this agent works or has worked on it.
 pub(super) fn may_write_to(task: &Task, worker: AgentId) -> bool {
-    let is_former_worker = task
-        .queue
-        .as_ref()
-        .is_some_and(|record| record.recent_workers.contains(&worker));
+    let is_former_worker = task.queue.recent_workers.contains(&worker);
     !task.status.is_final() && (task.provider == worker || is_former_worker)
 }
 

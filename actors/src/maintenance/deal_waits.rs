@@ -189,11 +189,8 @@ impl DealWaits {
     /// must not learn the result of the former worker's deal.
     async fn has_changed_sides(&self, wait: DealWait) -> Result<bool, Refusal> {
         let task = if_found(self.context.store.task_without_input(wait.task).await)?;
-        let audience = match task.and_then(|task| task.queue) {
-            Some(record) => record.options.audience,
-            None => return Ok(false),
-        };
-        let QueueAudience::Provider(provider) = audience else {
+        let audience = task.map(|task| task.queue.options.audience);
+        let Some(QueueAudience::Provider(provider)) = audience else {
             return Ok(false);
         };
         if provider == wait.agent {

@@ -235,7 +235,7 @@ impl Departures {
                 let mut cancellations = Vec::new();
                 for task in &tasks {
                     if let Some(outcome) = decide(&agent, task) {
-                        // Naming the provider spares a direct task that was just reassigned.
+                        // Naming the provider spares a task that was just reassigned.
                         let provider = Some(task.provider);
                         cancellations
                             .push(self.completion.finish(task.id, outcome, None, provider));

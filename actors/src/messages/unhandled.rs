@@ -56,11 +56,7 @@ impl MessageService {
             TaskWarning::from_server("message_unhandled", message, remedy, now).private_to(side);
 
         // A task that sends many such messages must not cause a queue transaction for each.
-        if task
-            .queue
-            .as_ref()
-            .is_some_and(|record| !warning.fits_beside(&record.warnings))
-        {
+        if !warning.fits_beside(&task.queue.warnings) {
             return;
         }
         if let Err(refusal) = self.handoffs.queues.calls.warn(task.id, warning).await {

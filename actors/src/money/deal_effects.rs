@@ -193,7 +193,7 @@ impl DealEffects {
             writes
                 .tasks
                 .iter()
-                .filter_map(|task| Some(task.queue.as_ref()?.lane(&task.capability))),
+                .map(|task| task.queue.lane(&task.capability)),
         );
         if !writes.updates.is_empty() {
             self.update_stored.notify_one();

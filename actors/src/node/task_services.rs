@@ -105,7 +105,7 @@ pub(super) fn build(
     let retention = service!(TaskRetention: context, settings, queues; ended_since_purge: 0.into());
     let announcer = service!(TaskAnnouncer: context, files, online, analytics, queues, traces, retention;
     agent_notifications: agent_notifications.clone(), notifications: task_notifications.clone());
-    let completion = service!(TaskCompletion: context, streams, queues, announcer);
+    let completion = service!(TaskCompletion: context, queues);
     let cancellation = service!(TaskCancellation: context, queues, access, completion);
     let assignments = service!(Assignments: context, queries, access, completion);
 
@@ -128,7 +128,8 @@ pub(super) fn build(
     let retries = service!(TaskRetries: context, access, submissions, admission, factory, continuation, submitter, checks, cancellation);
     let hirings =
         service!(Hirings: context, online, announcer, admission, factory, submitter, children);
-    let reassignment = service!(TaskReassignment: context, streams, analytics, queues, queries, announcer, admission);
+    let reassignment =
+        service!(TaskReassignment: context, factory, queues, queries, announcer, admission);
 
     let replies = service!(TaskReplies: context, queues, access, notes, end_user_quotas);
     let steps = service!(StepQueries: context, access, completion);

@@ -1,4 +1,4 @@
-//! Passes requests about a queued task, such as renewing a claim or completing the task, to the
+//! Passes requests about a task, such as renewing a claim or completing the task, to the
 //! dispatcher, which applies many such requests in one batch.
 //!
 //! Terms used here:
@@ -23,6 +23,7 @@ use muster_protocol::tasks::lifecycle::event::{
 };
 use muster_protocol::tasks::lifecycle::job::Job;
 use muster_protocol::tasks::record::NOBODY;
+use muster_protocol::tasks::record::claim_kind::ClaimKind;
 use muster_protocol::tasks::record::private_error::PrivateError;
 use muster_protocol::tasks::record::task_hold::Divergence;
 use muster_protocol::tasks::record::warnings::TaskWarning;
@@ -100,6 +101,38 @@ impl TaskCalls {
     /// Queues an event for the dispatcher, which applies events in order. Waits for a permit, but
     /// not for the result.
     pub async fn submit(&self, task_id: TaskId, event: JobEvent, reply: Reply<AppliedEvent>) {
+        self.prepare_stream(task_id, &event).await;
+        self.send_with_permit(task_id, event, reply).await;
+    }
+
+    /// If the event may end an unlimited claim, makes sure that the store has every chunk that readers
+    /// have seen.
+    async fn prepare_stream(&self, task_id: TaskId, event: &JobEvent) {
+        // A tick may apply the deadline, and a reattachment moves the claim to a socket. Both come in
+        // large numbers, so they must not read the store.
+        let may_end_claim = matches!(
+            event,
+            JobEvent::Tick | JobEvent::WorkerCall(_, _, WorkerAction::Reattach)
+        );
+        if may_end_claim && self.streams.is_loaded_with_unlimited_claim(task_id) {
+            let _ = Box::pin(self.streams.stop_early_delivery(task_id)).await;
+        }
+
+        if !matches!(event, JobEvent::End { .. }) {
+            return;
+        }
+        // A socket's claim is never unlimited.
+        let has_socket_claim = self.state.workers.lock().claims.contains_key(&task_id);
+        if has_socket_claim {
+            return;
+        }
+
+        // The task must be able to end even if its stream is broken.
+        let _ = Box::pin(self.streams.stop_early_delivery(task_id)).await;
+        let _ = Box::pin(self.streams.flush_unlimited_claim(task_id)).await;
+    }
+
+    async fn send_with_permit(&self, task_id: TaskId, event: JobEvent, reply: Reply<AppliedEvent>) {
         // Count the size of the task's input as part of the request, because SQLite rewrites the
         // task's entire row on every update.
         let input_bytes = self
@@ -169,10 +202,15 @@ impl TaskCalls {
         &self,
         events: Vec<(TaskId, JobEvent)>,
     ) -> Vec<Result<AppliedEvent, Refusal>> {
+        // All streams are prepared first, so that the events can share a batch.
+        for (task_id, event) in &events {
+            self.prepare_stream(*task_id, event).await;
+        }
+
         let mut pending = Vec::new();
         for (task_id, event) in events {
             let (reply, pending_result) = Reply::channel();
-            self.submit(task_id, event, reply).await;
+            self.send_with_permit(task_id, event, reply).await;
             pending.push(pending_result);
         }
 
@@ -331,8 +369,15 @@ impl TaskCalls {
         }
 
         if action.must_follow_stored_chunks() {
+            let era = self.state.context.history.era();
             let known_attempt = attempt.or_else(|| self.renew_in_memory(caller, task_id, None));
             let attempt = known_attempt.unwrap_or(1);
+
+            // A worker whose attempt is known has normally asked for its claim, which is not worth
+            // a read of the store to confirm.
+            if action.ends_claim() && (known_attempt.is_none() || self.streams.is_loaded(task_id)) {
+                self.streams.stop_early_delivery(task_id).await?;
+            }
 
             // Each run of a task is called an attempt. If this is not the first attempt and it
             // completes the task, discard any unfinished output of the earlier attempts. Otherwise,
@@ -345,7 +390,6 @@ impl TaskCalls {
                 resume: !restarts_stream,
                 is_last: true,
             };
-            let era = self.state.context.history.era();
             self.streams.flush(task_id, caller.agent, claim).await?;
             if self.state.context.history.era() != era {
                 return Err(ErrorCode::StoreUnavailable.into());
@@ -434,6 +478,60 @@ impl TaskCalls {
         Some(claim.attempt)
     }
 
+    /// Like [`Self::renew_in_memory`], but also accepts a claim that has just been renewed.
+    fn renew_without_store(
+        &self,
+        caller: ClaimCaller,
+        task_id: TaskId,
+        requested_attempt: Option<u32>,
+    ) -> Option<u32> {
+        if let Some(attempt) = self.renew_in_memory(caller, task_id, requested_attempt) {
+            return Some(attempt);
+        }
+
+        let last_renewal = self.state.workers.lock().renewals.get(&task_id).copied()?;
+        let is_repeated = last_renewal.caller == caller
+            && last_renewal.requested_attempt == requested_attempt
+            && last_renewal.is_recent(self.state.now());
+        is_repeated.then_some(last_renewal.attempt)
+    }
+
+    /// Like [`Self::renew`], but only checks that an unlimited claim still exists, which needs no
+    /// batch. This may succeed for a task that has ended.
+    ///
+    /// # Errors
+    /// Fails if the task's state machine rejects the renewal, or if the store fails.
+    pub async fn renew_unless_unlimited(
+        &self,
+        caller: ClaimCaller,
+        task_id: TaskId,
+        requested_attempt: Option<u32>,
+    ) -> Result<u32, Refusal> {
+        if let Some(attempt) = self.renew_without_store(caller, task_id, requested_attempt) {
+            return Ok(attempt);
+        }
+
+        let now = self.state.now();
+        let parties = Box::pin(self.streams.parties(task_id)).await?;
+        if let Some(parties) = parties
+            && parties.provider == caller.agent
+            && let ClaimKind::Unlimited(attempt) = parties.claim
+            && requested_attempt.is_none_or(|requested| requested == attempt)
+        {
+            // The check may have read the store, so it is not repeated for every chunk.
+            let renewal = StoredRenewal {
+                caller,
+                requested_attempt,
+                attempt,
+                at: now,
+            };
+            self.state.workers.lock().renewals.insert(task_id, renewal);
+            return Ok(attempt);
+        }
+
+        Box::pin(self.renew(caller, task_id, requested_attempt)).await
+    }
+
     /// Renews a claim, and returns its attempt number. The store is skipped if the claim has just
     /// been renewed.
     ///
@@ -445,20 +543,11 @@ impl TaskCalls {
         task_id: TaskId,
         requested_attempt: Option<u32>,
     ) -> Result<u32, Refusal> {
-        if let Some(attempt) = self.renew_in_memory(caller, task_id, requested_attempt) {
+        if let Some(attempt) = self.renew_without_store(caller, task_id, requested_attempt) {
             return Ok(attempt);
         }
 
         let now = self.state.now();
-        let last_renewal = self.state.workers.lock().renewals.get(&task_id).copied();
-        if let Some(last_renewal) = last_renewal
-            && last_renewal.caller == caller
-            && last_renewal.requested_attempt == requested_attempt
-            && last_renewal.is_recent(now)
-        {
-            return Ok(last_renewal.attempt);
-        }
-
         let event = JobEvent::WorkerCall(
             caller.into(),
             requested_attempt,

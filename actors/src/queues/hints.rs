@@ -32,6 +32,9 @@ const EVENT: &str = "hints";
 struct HintMessage {
     /// The lanes that have new work, each with the lowest new position.
     queued: Vec<(Lane, i64)>,
+    /// Those lanes of `queued` whose tasks name their provider.
+    #[serde(skip_serializing_if = "HashSet::is_empty")]
+    addressed: HashSet<Lane>,
     /// The tasks whose record or claim (assignment to a worker) has changed. Each entry includes
     /// the task's provider, if the provider is known.
     changed: Vec<(TaskId, Option<AgentId>)>,
@@ -98,9 +101,9 @@ impl QueueHints {
             self.state
                 .send(DispatcherCommand::JobQueued(lane, position));
             // Only tasks that any agent may claim are offered to the online agents. A task that is
-            // addressed to one specific agent must be skipped. Such a task can be recognized by its
-            // position, which is always `LANE_START`.
-            if position > LANE_START.0 {
+            // addressed to one specific agent must be skipped. Its lane is in `addressed`, or is
+            // announced with the position `LANE_START`.
+            if position > LANE_START.0 && !message.addressed.contains(&lane) {
                 self.lanes_to_offer.add(lane);
             }
         }
@@ -176,8 +179,16 @@ impl QueueHints {
             return;
         }
 
+        let addressed = result
+            .jobs
+            .values()
+            .filter(|job| job.state.policy.has_named_provider)
+            .map(|job| job.lane)
+            .filter(|lane| result.lowest_queued_positions.contains_key(lane))
+            .collect();
         let message = HintMessage {
             queued: result.lowest_queued_positions.clone().into_iter().collect(),
+            addressed,
             changed,
             ..HintMessage::default()
         };
@@ -202,6 +213,15 @@ impl QueueHints {
     pub(crate) fn job_queued(&self, lane: Lane, position: i64) {
         self.broadcast(HintMessage {
             queued: vec![(lane, position)],
+            ..HintMessage::default()
+        });
+    }
+
+    /// Like [`Self::job_queued`], for a task that names its provider.
+    pub(crate) fn addressed_task_queued(&self, lane: Lane, position: i64) {
+        self.broadcast(HintMessage {
+            queued: vec![(lane, position)],
+            addressed: HashSet::from([lane]),
             ..HintMessage::default()
         });
     }

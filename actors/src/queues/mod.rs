@@ -20,8 +20,8 @@
 //! After a database failover, the node does the same, because the store may have forgotten that a
 //! claim has ended. [`Witnesses`] finds the tasks that have lost commits.
 //!
-//! A direct task gets no row in the table `work` until one of the provider's workers claims it.
-//! This saves a write. The cost is that every direct task sends a hint to all nodes.
+//! A task that names its provider waits in that agent's own lane. The provider may begin such a task
+//! without asking for a claim. Its first call then gives it one.
 //!
 //! The messages of consumer groups use the same queues as tasks.
 //!

@@ -36,10 +36,7 @@ pub fn revoked_payload(task_id: TaskId, attempt: u32, reason: ClaimEndReason) ->
 /// the task was really added. So this module announces those. All other tasks are announced by the
 /// code that submits them.
 fn new_task_label(task: &Task) -> Option<&'static str> {
-    let is_retry = task
-        .queue
-        .as_ref()
-        .is_some_and(|record| record.retry_of.is_some());
+    let is_retry = task.queue.retry_of.is_some();
 
     if task.parent().is_some() {
         Some("child")
@@ -77,6 +74,12 @@ impl BatchNotifier {
     /// Returns whether a job's notifications may be sent after the batch's replies. They may if the
     /// batch did nothing to the job except assign it to a worker or end it.
     pub fn may_notify_after_replies(job: &Job) -> bool {
+        // A provider without a worker learns of the ending only from the notifications, which the
+        // reply to its call must not overtake.
+        if job.has_just_ended() && job.state.has_provider_without_socket() {
+            return false;
+        }
+
         job.effects.iter().all(|effect| {
             matches!(
                 effect,
@@ -177,10 +180,8 @@ impl BatchNotifier {
             }
             // The task has ended, so subtract it from its owner's count of open tasks. Two kinds of
             // task are skipped, because they may never have been added to the count. These are
-            // cleanup tasks, and tasks that were sent to one specific agent.
-            JobEffect::Settle
-                if !job.state.policy.has_named_provider && task.cleanup().is_none() =>
-            {
+            // cleanups, and the tasks that handle a message, an offer or a vote.
+            JobEffect::Settle if task.cleanup().is_none() && task.trigger().is_none() => {
                 self.quota.remove(position::quota_key(task))
             }
             _ => {}

@@ -1,4 +1,4 @@
-//! Sends `task.offered` events for the queued tasks that no worker has claimed. These offers are
+//! Sends `task.offered` events for the tasks that no worker has claimed. These offers are
 //! meant for online agents that claim tasks one at a time. An agent with a pool of workers gets no
 //! offers, because tasks are assigned to its free slots automatically. One node sends the offers
 //! for the entire cluster.
@@ -191,13 +191,10 @@ impl TaskOffers {
             .await?
         {
             // Tasks that name their provider have a lane of their own, and are never offered.
-            let Some(record) = task
-                .queue
-                .as_ref()
-                .filter(|record| !record.options.policy.has_named_provider)
-            else {
+            let record = &task.queue;
+            if record.options.policy.has_named_provider {
                 break;
-            };
+            }
 
             let key = (task.id, record.attempt);
             let is_too_new = record.available_at > queued_before;

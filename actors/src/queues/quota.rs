@@ -151,7 +151,7 @@ impl OpenJobQuota {
             value: self.open_max,
         };
         let message = format!(
-            "you already have {} open tasks in queues. Wait for some to finish, or cancel them",
+            "you already have {} open tasks. Wait for some to finish, or cancel them",
             limit.value
         );
         Err(Refusal::with_message(ErrorCode::LimitReached, message).with_limit(&limit))

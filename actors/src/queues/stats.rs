@@ -139,7 +139,7 @@ impl QueueStats {
         let mut online_agents =
             self.online
                 .find(&query, viewer, &HashSet::from([task.client]), usize::MAX);
-        if let Some(version) = task.queue.as_ref().and_then(|record| record.version()) {
+        if let Some(version) = task.queue.version() {
             let pubsub = &self.state.context.pubsub;
             online_agents.retain(|agent| {
                 pubsub.has_subscribers(&version_topic(agent.id, &task.capability, version))
@@ -150,12 +150,12 @@ impl QueueStats {
             return Ok(online_agents);
         }
 
-        match task.queue.as_ref().map(|record| record.options.audience) {
-            None | Some(QueueAudience::Anybody) => {}
-            Some(QueueAudience::Owner(user)) if self.state.context.cluster.is_alone() => {
+        match task.queue.options.audience {
+            QueueAudience::Anybody => {}
+            QueueAudience::Owner(user) if self.state.context.cluster.is_alone() => {
                 online_agents.retain(|agent| self.online.local_owner(agent.id) == Some(user));
             }
-            Some(audience) => {
+            audience => {
                 let agent_ids = online_agents.iter().map(|agent| agent.id).collect();
                 let audience_members = self
                     .state
@@ -174,11 +174,12 @@ impl QueueStats {
     /// Returns the queue length and the number of workers for a new task. Returns `None` if the
     /// task names its provider, or if the store fails.
     pub async fn outlook(&self, task: &Task) -> Option<QueueOutlook> {
-        let record = task
-            .queue
-            .as_ref()
-            .filter(|record| !record.options.policy.has_named_provider)?;
+        let record = &task.queue;
         let options = &record.options;
+        if options.policy.has_named_provider {
+            return None;
+        }
+
         let lane = record.lane(&task.capability);
 
         let stats = match self.cached_stats(lane, task.client) {
@@ -282,14 +283,10 @@ impl QueueStats {
             .await?;
 
         for count in items {
-            let Some(record) = count
-                .sample
-                .queue
-                .as_ref()
-                .filter(|record| !record.options.policy.has_named_provider)
-            else {
+            let record = &count.sample.queue;
+            if record.options.policy.has_named_provider {
                 continue;
-            };
+            }
 
             views.push(QueueView {
                 capability: count.sample.capability.clone(),

@@ -1,4 +1,4 @@
-//! Stores new queued tasks.
+//! Stores new tasks.
 //!
 //! Most tasks join the dispatcher's next batch. That same transaction can also assign them to a
 //! free worker. If the store might reject a task or be slow to write it, the task gets its own
@@ -14,7 +14,6 @@ use std::sync::Arc;
 
 use muster_platform::reply::Reply;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
-use muster_protocol::base::idempotency::KEY_RETENTION_MS;
 use muster_protocol::base::ids::{AgentId, MessageId, TaskId};
 use muster_protocol::conversations::conversation::{NewTurn, TurnPlacement};
 use muster_protocol::queues::batch::Batch;
@@ -23,7 +22,6 @@ use muster_protocol::tasks::lifecycle::job::{Job, JobSubject};
 use muster_protocol::tasks::position;
 use muster_protocol::tasks::record::Task;
 use muster_protocol::tasks::record::payment::EscrowState;
-use muster_protocol::tasks::record::queue_record::QueueRecord;
 use muster_protocol::tasks::steps::retry::InheritedRecords;
 use muster_protocol::usage::paid::retried_payer;
 use muster_store::types::ChildOrigin;
@@ -69,11 +67,7 @@ impl Submission {
         // handler does not read become a new turn, to which that user's limits must apply. The
         // user's token is no longer available here, so use the limits that were saved in the task's
         // record.
-        let limits = self
-            .task
-            .queue
-            .as_ref()
-            .and_then(|record| record.steering_limits.clone());
+        let limits = self.task.queue.steering_limits.clone();
         job.state.steered_by = (!self.steering.is_empty()).then(|| limits.unwrap_or_default());
         job
     }
@@ -92,35 +86,6 @@ impl Submission {
             };
             let unpaid_task = self.task.without_escrow_after(refusal.code);
             self.task = Arc::new(unpaid_task.ok_or(refusal)?);
-        }
-    }
-
-    /// Like [`Self::store_with`], where `store` returns the earlier task that has the same idempotency
-    /// key, if there is one.
-    ///
-    /// The store releases an expired key only for a task that has a queue record, which saves every
-    /// other task a query. Such a task gets a record here, and is stored again.
-    pub async fn store_or_find_earlier<F>(
-        &mut self,
-        store: impl Fn(Self) -> F,
-    ) -> Result<Option<Task>, Refusal>
-    where
-        F: Future<Output = Result<Option<Task>, Refusal>>,
-    {
-        loop {
-            let stored = self.store_with(&store).await;
-
-            let now = self.task.created_at;
-            let is_key_reusable = match &stored {
-                Ok(Some(earlier)) => now.ms_since(earlier.created_at) > KEY_RETENTION_MS,
-                Ok(None) | Err(_) => false,
-            };
-            if !is_key_reusable || self.task.queue.is_some() {
-                return stored;
-            }
-
-            let task = Arc::make_mut(&mut self.task);
-            task.queue = Some(QueueRecord::for_named_provider(task.provider, now, None));
         }
     }
 }
@@ -230,10 +195,7 @@ impl Submissions {
         for child in &mut children {
             let mut job = Box::new(child.job());
             let task = &child.task;
-            let delay_ms = task
-                .queue
-                .as_ref()
-                .map_or(0, |record| record.available_at.ms_since(task.created_at));
+            let delay_ms = task.queue.available_at.ms_since(task.created_at);
 
             let event = JobEvent::AddChild {
                 child: task.id,
@@ -408,6 +370,7 @@ impl Submissions {
 
     async fn store_alone(&self, job: Box<Job>, notify: impl FnOnce()) -> StoreResult<()> {
         let lane = job.lane;
+        let has_named_provider = job.state.policy.has_named_provider;
         let due_at = job.state.due_at();
         let min_position = self.state.workers.lock().planner.min_position(lane);
         let position = self
@@ -418,8 +381,12 @@ impl Submissions {
             .await?;
         notify();
 
-        if let Some(position) = position {
-            self.hints.job_queued(lane, position);
+        match position {
+            Some(position) if has_named_provider => {
+                self.hints.addressed_task_queued(lane, position);
+            }
+            Some(position) => self.hints.job_queued(lane, position),
+            None => {}
         }
         self.state.wake_sweeper_if_due_soon(due_at);
         Ok(())

@@ -41,8 +41,6 @@ const SWEEPING_NODES: usize = 3;
 /// The few nodes that always sweep ignore this setting. Each time a node starts sweeping, it
 /// extends the timeouts of all claims. The period is long so that this happens rarely.
 const KEEP_SWEEPING_MS: u64 = 600_000;
-/// One poll in this many also looks for tasks that were sent to one specific agent.
-const THOROUGH_EVERY: u64 = 5;
 /// The maximum number of pages of locked jobs that one sweep skips.
 const LOCKED_PAGES_MAX: usize = 40;
 
@@ -134,18 +132,6 @@ impl Sweeper {
             Ok(())
         };
         self.handle_changed_agents().await.and(recovery_result)
-    }
-
-    /// Fails the direct tasks whose default deadline has passed. The tick moves such a task to the
-    /// queue, which applies the deadline.
-    pub async fn expire_direct_tasks(&self) -> StoreResult<()> {
-        let store = &self.state.context.store;
-        let overdue = store
-            .overdue_direct_tasks(self.state.now(), BATCH_MAX)
-            .await?;
-        let ticks = overdue.into_iter().map(|task| (task, JobEvent::Tick));
-        self.queues.calls.apply_all(ticks.collect()).await;
-        Ok(())
     }
 
     /// Drops stale cached counts, and reads the consumer groups that other nodes have used.
@@ -311,16 +297,11 @@ impl Sweeper {
     /// query is, the longer the pause between polls.
     async fn poll_lanes(&self) {
         let failures = FailureLog::new("queue polls");
-        for poll_number in 0..u64::MAX {
+        loop {
             let lanes = self.state.workers.lock().planner.lanes();
             let began_ms = self.state.monotonic_ms();
             if !lanes.is_empty() {
-                let positions = self
-                    .state
-                    .context
-                    .store
-                    .lowest_positions(lanes, poll_number.is_multiple_of(THOROUGH_EVERY))
-                    .await;
+                let positions = self.state.context.store.lowest_positions(lanes).await;
                 self.state.send(DispatcherCommand::LanesPolled(
                     failures.record(positions).unwrap_or_default(),
                 ));

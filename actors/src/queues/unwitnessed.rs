@@ -1,10 +1,10 @@
-//! Judges the direct tasks (those without a queue or a claim) after a database failover that some
-//! node has not fully witnessed. Nobody can vouch for such a task, and its provider may never call
+//! Judges the tasks whose providers work without asking for a claim, after a database failover that
+//! some node has not fully witnessed. Nobody can vouch for such a task, and its provider may never call
 //! again, because the task's ending may be among the lost commits.
 //!
-//! Judging a task gives it a queue entry, which changes how its chunks are deduplicated. A chunk
-//! that is retried at that moment could be stored twice. So a task is judged here only once its
-//! stream is quiet. `Witnesses::queue_if_in_doubt` judges a task that completes before then.
+//! Judging a task may hold it. A hold rejects the provider's chunks, and the provider may not retry
+//! them. So a task is judged here only once its stream is quiet. If the provider completes the task
+//! before then, the state machine judges that call.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -19,6 +19,7 @@ use muster_store::if_found;
 use super::calls::{TaskCalls, loss_event};
 use super::command::BATCH_MAX;
 use super::state::QueueState;
+use crate::streams::queued::runs_unclaimed;
 
 /// A stream is quiet if it has not grown for this long.
 const QUIET_PERIOD: Duration = Duration::from_secs(20);
@@ -34,7 +35,7 @@ struct WatchedTask {
 pub(super) struct UnwitnessedTasks {
     state: Arc<QueueState>,
     calls: Arc<TaskCalls>,
-    /// The newest era for which all direct tasks from before its failover have been judged.
+    /// The newest era for which all such tasks from before its failover have been judged.
     judged_era: AtomicU64,
     failures: FailureLog,
 }
@@ -45,12 +46,12 @@ impl UnwitnessedTasks {
             state: state.clone(),
             calls: calls.clone(),
             judged_era: AtomicU64::new(0),
-            failures: FailureLog::new("direct tasks without a witness"),
+            failures: FailureLog::new("unclaimed tasks without a witness"),
         }
     }
 
-    /// Returns whether a direct task may still have to be judged because of this failover.
-    pub fn may_remain(&self, failover: DoubtfulFailover) -> bool {
+    /// Returns whether a task may still have to be judged because of this failover.
+    fn may_remain(&self, failover: DoubtfulFailover) -> bool {
         failover.evidence != NodeEvidence::Complete
             && failover.era > self.judged_era.load(Ordering::Relaxed)
     }
@@ -107,7 +108,9 @@ impl UnwitnessedTasks {
         let mut watched = Vec::new();
         let mut after = None;
         loop {
-            let listed = store.open_direct_tasks(failover.noticed_at(), after).await;
+            let listed = store
+                .open_unclaimed_tasks(failover.noticed_at(), after)
+                .await;
             let Some(page) = self.failures.record(listed) else {
                 tokio::time::sleep(RETRY_DELAY).await;
                 continue;
@@ -132,7 +135,7 @@ impl UnwitnessedTasks {
             let Some(head) = if_found(store.stream_head(task.id, 0, 0).await)? else {
                 continue;
             };
-            if head.task.queue.is_some() || head.task.status.is_final() {
+            if !runs_unclaimed(&head.task) || head.task.status.is_final() {
                 continue;
             }
 

@@ -23,10 +23,8 @@ use muster_protocol::queues::recent_changes::SeenChanges;
 use muster_protocol::queues::testimony::{ReportedClaim, WorkerTestimony};
 use muster_protocol::streams::chunk::{ChunkClaim, NewChunk};
 use muster_protocol::tasks::lifecycle::era::LostCommit;
-use muster_protocol::tasks::lifecycle::event::{
-    JobEvent, ProgressReport, WaitRequest, WorkerAction,
-};
-use muster_protocol::tasks::record::{Task, TaskStatus};
+use muster_protocol::tasks::lifecycle::event::JobEvent;
+use muster_protocol::tasks::record::Task;
 use muster_store::{StoreResult, if_found};
 
 use super::calls::{TaskCalls, loss_event};
@@ -152,41 +150,6 @@ impl Witnesses {
         Ok(!state.is_unclaimed_since_restore() && claim.attempt >= Some(state.attempt))
     }
 
-    /// Checks a direct task (one without a claim) before its provider completes it. A node that did
-    /// not survive a failover may have acknowledged chunks that are lost. In that case, the task
-    /// fails or is held. Returns whether the task has become a queued task.
-    ///
-    /// # Errors
-    /// Fails if the task has failed for that reason, or if the store fails.
-    pub async fn queue_if_in_doubt(
-        &self,
-        provider: AgentId,
-        task_id: TaskId,
-    ) -> Result<bool, Refusal> {
-        let failover = self.state.doubtful_failover();
-        let Some(failover) = failover.filter(|found| self.unwitnessed.may_remain(*found)) else {
-            return Ok(false);
-        };
-        let Some(task) = self.stored_task(task_id).await? else {
-            return Ok(false);
-        };
-
-        let is_running_directly = task.queue.is_none()
-            && task.status == TaskStatus::InProgress
-            && task.provider == provider;
-        if !is_running_directly || !failover.may_affect(task.created_at) {
-            return Ok(false);
-        }
-
-        // An empty wait turns the task into a queued task, whose state machine judges the claim.
-        let renewal = WaitRequest::new(WorkerAction::Renew(ProgressReport::default()));
-        let action = WorkerAction::Wait(Box::new(renewal));
-        self.calls
-            .call(provider.into(), task_id, None, action)
-            .await?;
-        Ok(true)
-    }
-
     /// Looks for the affected tasks after each failover. Runs until the future is dropped.
     pub(super) async fn run(&self) {
         tokio::join!(self.check_own_commits(), Box::pin(self.unwitnessed.run()));
@@ -234,10 +197,7 @@ impl Witnesses {
     /// Returns whether the agent is a credible witness. The record of its claim may be lost, so it
     /// is enough that the agent could claim the task. Such an agent could fail the task anyway.
     async fn may_have_claimed(&self, agent: AgentId, task: &Task) -> StoreResult<bool> {
-        let Some(record) = &task.queue else {
-            return Ok(false);
-        };
-        if record.recent_workers.contains(&agent) {
+        if task.queue.recent_workers.contains(&agent) {
             return Ok(true);
         }
 
@@ -263,7 +223,7 @@ impl Witnesses {
         let has_lost_work = claim.is_ahead_of(task)
             || self.lacks_record(task.id, &seen).await?
             || self.lacks_task(seen.child_id).await?
-            || self.lacks_chunk(agent, task.id, attempt, &seen).await?;
+            || self.lacks_chunk(agent, task, attempt, &seen).await?;
         Ok(has_lost_work.then_some(LostCommit::Work))
     }
 
@@ -297,7 +257,7 @@ impl Witnesses {
     async fn lacks_chunk(
         &self,
         agent: AgentId,
-        task_id: TaskId,
+        task: &Task,
         attempt: u32,
         seen: &WorkerTestimony,
     ) -> StoreResult<bool> {
@@ -310,19 +270,20 @@ impl Witnesses {
             idempotency_key: seen.chunk_key.as_deref().map(Into::into),
             ..NewChunk::empty()
         };
-        let Some(stored_key) = chunk.with_claim(claim).idempotency_key else {
+        let chunk = chunk.with_task_claim(claim, task.queue.has_plain_chunk_keys);
+        let Some(stored_key) = chunk.idempotency_key else {
             return Ok(false);
         };
 
         let store = &self.state.context.store;
         let keys = [stored_key];
-        if !store.seqs_of_keys(task_id, &keys).await?.is_empty() {
+        if !store.seqs_of_keys(task.id, &keys).await?.is_empty() {
             return Ok(false);
         }
 
         // With `stream.ack = "memory"`, an acknowledged chunk may still be on its way to the store.
         // If the flush fails, the chunk counts as lost.
-        let _ = Box::pin(self.streams.flush(task_id, agent, claim)).await;
-        Ok(store.seqs_of_keys(task_id, &keys).await?.is_empty())
+        let _ = Box::pin(self.streams.flush(task.id, agent, claim)).await;
+        Ok(store.seqs_of_keys(task.id, &keys).await?.is_empty())
     }
 }

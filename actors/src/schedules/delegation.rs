@@ -178,7 +178,7 @@ impl Schedules {
         let budget_root = task.budget_task_id();
 
         let root = self.access.root_of(task).await?;
-        if let Some(chain) = root.queue.and_then(|record| record.post_chain) {
+        if let Some(chain) = root.queue.post_chain {
             let used = if chain.needs_usage_check() {
                 store.usage_of_tagged_trees(chain.tag_id()).await?
             } else {
@@ -240,7 +240,7 @@ impl Schedules {
             conversation,
             task_id,
             tags: root.tags,
-            app_options: root.queue.and_then(|record| record.app_options),
+            app_options: root.queue.app_options,
             purchase_max,
         })
     }

@@ -5,7 +5,7 @@
 //!
 //! * A *deal* is a price negotiation or a team vote.
 //! * A task is *stalled* if the agent that should run it has been offline for a long time.
-//! * The *sweeper* handles the timeouts of queued tasks.
+//! * The *sweeper* handles the timeouts of tasks.
 //! * A node is *draining* while it shuts down.
 
 pub mod endings;

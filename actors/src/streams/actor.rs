@@ -1,6 +1,6 @@
 //! The actor of one task's output stream. It gives each chunk a sequence number (`seq`), sends the
-//! chunk to the store and to the readers, and makes sure that the task ends only after its last
-//! chunk.
+//! chunk to the store and to the readers, and makes sure that readers get the task's outcome only
+//! after its last chunk.
 //!
 //! In a cluster, only the stream's owner node does this. On every other node that uses the stream,
 //! the same actor runs as a *follower*. [`StreamOwnership`] decides which role this node has, and
@@ -11,18 +11,19 @@
 //!
 //! * `scheduling` decides which thread does that, and `deferred` keeps the commands that must wait.
 //! * `effects` runs the state machine, and `io` makes the store calls that run in the background.
+//! * `beginning` gets the claim for a provider's first chunk.
 //! * `appending` adds chunks, `storing` acknowledges them, and `server_parts` adds the server's
 //!   own.
 //! * `delivery`, `stalling` and `linger` serve the readers.
-//! * `cached_task` and `task_updates` keep a copy of the task, and `ending` ends or reassigns it.
+//! * `cached_task` and `task_updates` keep a copy of the task.
 //! * `unloading` stops the actor.
 
 mod appending;
+mod beginning;
 mod cached_task;
 mod deferred;
 mod delivery;
 mod effects;
-mod ending;
 mod io;
 mod linger;
 mod scheduling;
@@ -46,7 +47,7 @@ use self::appending::ChunkWriter;
 use self::cached_task::CachedTask;
 use self::deferred::DeferredCommands;
 use self::delivery::StreamReaders;
-use self::effects::{NodeFacts, ReplyRecipient};
+use self::effects::NodeFacts;
 use self::io::StreamIo;
 use super::StreamHandle;
 use super::ack::ChunkAck;
@@ -64,11 +65,13 @@ pub(super) struct LoadedStream {
     actor: ActorRef<Wake>,
     io: StreamIo,
     node: NodeFacts,
-    ownership: StreamOwnership<ReplyRecipient>,
+    ownership: StreamOwnership<ChunkAck>,
     task: CachedTask,
     writer: ChunkWriter,
     readers: StreamReaders,
     deferred: DeferredCommands,
+    /// Whether a provider's first chunk is waiting for its claim.
+    is_beginning: bool,
     /// The size of the chunks in memory, as last added to the node's total.
     counted_bytes: usize,
     /// When the stream was last used, in monotonic milliseconds.
@@ -116,6 +119,7 @@ impl LoadedStream {
             task: CachedTask::new(head.task),
             readers: StreamReaders::default(),
             deferred: DeferredCommands::default(),
+            is_beginning: false,
             io: StreamIo { handle, registry },
             counted_bytes: 0,
             active_at_ms: now_ms,
@@ -230,8 +234,7 @@ impl LoadedStream {
                 message:
                     StreamPeerMessage::Request {
                         number,
-                        request: StreamRequest::Emit { by, chunk },
-                        ..
+                        request: StreamRequest { by, chunk },
                     },
             } if self.ownership.accepts_requests_from(&node, subscription) => {
                 if !chunk.is_flush() {
@@ -262,8 +265,8 @@ impl LoadedStream {
             command.refuse(&ErrorCode::StoreUnavailable.into());
             return None;
         }
-        // The deferred commands are older, so they go first.
-        if self.deferred.is_due() {
+        // The deferred commands are older, so they go first, unless they are waiting for this one.
+        if self.deferred.is_due() && !matches!(command, StreamCommand::Begun(..)) {
             self.deferred.push(command);
             return None;
         }
@@ -272,6 +275,10 @@ impl LoadedStream {
             Some(StreamAccess::Read) if self.ownership.must_defer(StreamAccess::Read) => {
                 self.deferred.push(command);
                 self.apply(OwnershipEvent::ReadDeferred);
+                None
+            }
+            Some(StreamAccess::Write) if self.is_beginning => {
+                self.deferred.push_or_refuse(command);
                 None
             }
             Some(access) if self.ownership.must_defer(access) => {
@@ -286,6 +293,8 @@ impl LoadedStream {
     async fn run_command(&mut self, command: StreamCommand) {
         match command {
             StreamCommand::Emit { .. } => {}
+            StreamCommand::Begin(unclaimed) => self.begin_task(unclaimed),
+            StreamCommand::Begun(sender, result) => self.on_task_begun(sender, &result),
             // First make the committed chunks visible to readers, so that a read includes every
             // chunk that has been acknowledged.
             StreamCommand::Attach { joining, after } => {
@@ -309,11 +318,7 @@ impl LoadedStream {
                 Ok(()) => self.on_committed(last_seq),
                 Err(error) => self.on_append_failed(last_seq, &error).await,
             },
-            StreamCommand::ChangeTask {
-                request,
-                is_retry,
-                reply,
-            } => self.change_task_or_forward(request, is_retry, reply).await,
+            StreamCommand::Fenced(acks) => self.refuse_fenced_chunks(acks),
             StreamCommand::TaskUpdated { task, last_seq } => {
                 self.on_task_updated(*task, last_seq).await;
             }
@@ -325,7 +330,7 @@ impl LoadedStream {
                 node,
                 number,
                 message,
-            } => self.serve_peer(node, number, message).await,
+            } => self.receive(node, number, message),
             StreamCommand::MembersChanged => self.apply(OwnershipEvent::MembersChanged),
             StreamCommand::NodeChanged(node) => self.on_node_changed(node),
             // Every pass reads the era, so this command only has to cause a pass.

@@ -1,11 +1,11 @@
 //! The commands for the actor of a task's output stream.
 
-use muster_protocol::base::error_code::Refusal;
+use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::AgentId;
 use muster_protocol::base::json::Json;
 use muster_protocol::base::node_key::NodeKey;
 use muster_protocol::base::time::Timestamp;
-use muster_protocol::cluster::stream::{StreamPeerMessage, StreamRequest};
+use muster_protocol::cluster::stream::StreamPeerMessage;
 use muster_protocol::cluster::stream_ownership::StreamAccess;
 use muster_protocol::streams::chunk::NewChunk;
 use muster_protocol::tasks::record::{Task, TaskOutcome};
@@ -18,8 +18,22 @@ use super::losses::CheckedHead;
 use super::reader::PendingStreamJoin;
 use crate::egress::SubscriberId;
 
-/// Receives the task after it has been ended or reassigned.
-pub(super) type TaskReply = oneshot::Sender<Result<Task, Refusal>>;
+/// The sender of a chunk.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) struct ChunkSender {
+    pub agent: AgentId,
+    /// Identifies the connection if it is a queue worker.
+    pub worker: Option<u64>,
+}
+
+/// A chunk for a task that has not begun. Its sender must get a claim first.
+pub(super) struct UnclaimedChunk {
+    pub sender: ChunkSender,
+    pub chunk: NewChunk,
+    /// Whether the chunk continues the output of earlier attempts.
+    pub resume: bool,
+    pub ack: ChunkAck,
+}
 
 /// A command for a stream's actor. The large, rare variants are boxed to keep this enum small,
 /// because every chunk is moved several times as a command.
@@ -29,6 +43,10 @@ pub(super) enum StreamCommand {
         chunk: NewChunk,
         ack: ChunkAck,
     },
+    /// Claim the task for the chunk's sender, and then emit the chunk.
+    Begin(Box<UnclaimedChunk>),
+    /// The attempt that the sender of a [`Self::Begin`] has got, or the queue's error.
+    Begun(ChunkSender, Box<Result<u32, Refusal>>),
     /// Subscribe a reader, and send it the chunks that follow `after`.
     Attach {
         joining: Box<PendingStreamJoin>,
@@ -50,13 +68,9 @@ pub(super) enum StreamCommand {
         last_seq: u64,
         result: StoreResult<()>,
     },
-    /// End the task, or give it to another provider.
-    ChangeTask {
-        request: StreamRequest,
-        /// Whether an earlier copy of the request may already have been applied.
-        is_retry: bool,
-        reply: TaskReply,
-    },
+    /// The local producers whose chunks the store has fenced, each with its chunk's seq. This follows
+    /// the append's [`Self::Stored`], after which the stream knows whether the task has ended.
+    Fenced(Vec<(u64, ChunkAck)>),
     /// Crash on purpose, to test recovery.
     Panic,
     /// A message from another node, with the number of the subscription or takeover that it belongs
@@ -104,7 +118,12 @@ pub(super) enum StreamCommand {
 impl StreamCommand {
     /// Whether the command is a chunk from a producer on this node.
     pub fn is_emit(&self) -> bool {
-        matches!(self, Self::Emit { .. })
+        matches!(self, Self::Emit { .. } | Self::Begin(_))
+    }
+
+    /// Whether the command only asks for the earlier chunks to be committed.
+    pub fn is_flush(&self) -> bool {
+        matches!(self, Self::Emit { chunk, .. } if chunk.claim.is_some_and(|claim| claim.is_last))
     }
 
     /// Whether the command counts as a use of the stream, which delays its unloading.
@@ -124,7 +143,7 @@ impl StreamCommand {
     pub fn access(&self) -> Option<StreamAccess> {
         match self {
             Self::Attach { .. } | Self::Read { .. } => Some(StreamAccess::Read),
-            Self::Emit { .. } | Self::ChangeTask { .. } => Some(StreamAccess::Write),
+            Self::Emit { .. } | Self::Begin(_) => Some(StreamAccess::Write),
             Self::Peer {
                 message: StreamPeerMessage::Follow { .. } | StreamPeerMessage::Request { .. },
                 ..
@@ -164,8 +183,12 @@ impl StreamCommand {
     pub fn refuse(self, refusal: &Refusal) {
         match self {
             Self::Emit { ack, .. } => ack.refuse(refusal),
-            Self::ChangeTask { reply, .. } => {
-                let _ = reply.send(Err(refusal.clone()));
+            Self::Begin(unclaimed) => unclaimed.ack.refuse(refusal),
+            // This error is true whatever has kept the stream from running the command.
+            Self::Fenced(acks) => {
+                for (_, ack) in acks {
+                    ack.refuse(&ErrorCode::OwnerUnreachable.into());
+                }
             }
             Self::Read { reply, .. } => {
                 let _ = reply.send(Err(refusal.clone()));

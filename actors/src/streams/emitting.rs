@@ -19,9 +19,11 @@ use muster_protocol::streams::chunk::ChunkPart;
 use muster_protocol::streams::chunk::{ChunkClaim, NewChunk};
 use muster_protocol::streams::part::PartKind;
 use muster_protocol::tasks::chunk_request::ChunkRequest;
+use muster_protocol::tasks::record::claim_kind::ClaimKind;
 
 use super::ack::ChunkAck;
-use super::command::StreamCommand;
+use super::command::{ChunkSender, StreamCommand, UnclaimedChunk};
+use super::registry::StreamRegistry;
 use super::{StreamHandle, StreamService};
 use crate::files::attaching::attach_output;
 use crate::files::holding::hold_for_worker;
@@ -53,27 +55,34 @@ impl StreamService {
         key: Option<&str>,
         ack: ChunkAck,
     ) {
-        let (handle, chunk, by) = match self
+        let resume = chunk.resume == Some(true);
+        let (handle, chunk, agent) = match self
             .validate_chunk(principal, worker, task, chunk, key)
             .await
         {
             Ok(admitted) => admitted,
-            Err(refusal) => return self.refuse_chunk(ack, &refusal),
+            Err(refusal) => {
+                self.registry.count_refused_chunk(&refusal);
+                return ack.refuse(&refusal);
+            }
         };
+        let sender = ChunkSender { agent, worker };
         let bytes = chunk.output_bytes()
             + chunk
                 .checkpoint()
                 .map_or(0, |checkpoint| checkpoint.state.as_bytes().len())
             + chunk.steps().map_or(0, |writes| writes.bytes());
         if bytes <= self.registry.context.limits.chunk_content_bytes_max {
-            return self.enqueue(handle, by, chunk, ack).await;
+            let command = chunk_command(sender, chunk, resume, ack);
+            return self.enqueue(handle, command).await;
         }
 
         // The stream's inbox limits the number of chunks, but not their size. To bound memory, do
         // not return until this large chunk is acknowledged. That keeps the producer from queueing
         // another one.
         let (inner_ack, stored) = ChunkAck::for_request(ack.received_at_ms);
-        self.enqueue(handle, by, chunk, inner_ack).await;
+        let command = chunk_command(sender, chunk, resume, inner_ack);
+        self.enqueue(handle, command).await;
         match stored
             .await
             .unwrap_or_else(|_| Err(ErrorCode::Internal.into()))
@@ -83,43 +92,30 @@ impl StreamService {
         }
     }
 
-    pub(super) async fn enqueue(
-        &self,
-        mut handle: Arc<StreamHandle>,
-        by: AgentId,
-        chunk: NewChunk,
-        ack: ChunkAck,
-    ) {
+    /// Queues a command that carries a chunk.
+    pub(super) async fn enqueue(&self, mut handle: Arc<StreamHandle>, mut command: StreamCommand) {
         let task = handle.task;
-        let mut command = StreamCommand::Emit { by, chunk, ack };
         loop {
-            match handle.queue_chunk(command) {
-                Err(PushError::Full(StreamCommand::Emit { ack, .. })) => {
-                    return self.refuse_chunk(ack, &ErrorCode::Overloaded.into());
+            command = match handle.queue_chunk(command) {
+                Ok(()) => return,
+                Err(PushError::Full(rejected)) => {
+                    return self.refuse_chunk(rejected, &ErrorCode::Overloaded.into());
                 }
-                // The stream was unloaded meanwhile: reopen it.
-                Err(PushError::Closed(StreamCommand::Emit { chunk, ack, .. })) => {
-                    self.registry.forget(&handle);
-                    handle = match Box::pin(self.open(task)).await {
-                        Ok(handle) => handle,
-                        Err(refusal) => return self.refuse_chunk(ack, &refusal),
-                    };
-                    command = StreamCommand::Emit { by, chunk, ack };
-                }
-                _ => return,
-            }
+                Err(PushError::Closed(rejected)) => rejected,
+            };
+
+            // The stream was unloaded meanwhile: reopen it.
+            self.registry.forget(&handle);
+            handle = match Box::pin(self.open(task)).await {
+                Ok(handle) => handle,
+                Err(refusal) => return self.refuse_chunk(command, &refusal),
+            };
         }
     }
 
-    fn refuse_chunk(&self, ack: ChunkAck, refusal: &Refusal) {
-        let reason = [("reason", refusal.code.reason())];
-        self.registry
-            .context
-            .metrics
-            .chunks_refused
-            .get_or_create(&reason)
-            .inc();
-        ack.refuse(refusal);
+    fn refuse_chunk(&self, command: StreamCommand, refusal: &Refusal) {
+        self.registry.count_refused_chunk(refusal);
+        command.refuse(refusal);
     }
 
     /// Returns how many milliseconds the agent must wait before the rate limits allow another
@@ -148,7 +144,7 @@ impl StreamService {
     }
 
     /// Validates a chunk. The cheapest checks come first: the agent's rate limit, then its
-    /// permission, then the format.
+    /// permission, then the format. The chunk gets no claim if the task has not begun.
     async fn validate_chunk(
         &self,
         principal: &Principal,
@@ -176,31 +172,35 @@ impl StreamService {
             // future small for ordinary chunks.
             None => (None, Box::pin(self.parties(task)).await?),
         };
-        // A task from a queue accepts chunks only from the worker that has claimed it (taken it
-        // from the queue). `resume` means that this attempt continues the output of the earlier
-        // attempt.
-        let chunk = if parties.is_some_and(|parties| parties.is_queued) {
-            let attempt =
-                Box::pin(self.renew_worker_claim(principal, worker, task, chunk.attempt)).await?;
-            let claim = ChunkClaim {
-                attempt,
-                resume: chunk.resume == Some(true),
-                is_last: false,
-            };
-
-            let record_rejection = |refusal: &Refusal| {
-                if let Some(queues) = registry.queues() {
-                    queues.chunk_refused(principal, task, refusal);
-                }
-            };
-            chunk
-                .into_chunk(key, &registry.context.limits)
-                .inspect_err(record_rejection)?
-                .with_claim(claim)
-        } else {
+        // The queue checks the sender of a chunk that renews a claim.
+        if parties.is_none_or(|parties| parties.claim != ClaimKind::Renewable) {
             join_rules::may_emit(principal, parties.as_ref())?;
-            chunk.into_chunk(key, &registry.context.limits)?
+        }
+        let parties = parties.ok_or(ErrorCode::Unauthorized)?;
+
+        // A task accepts chunks only from the worker that has claimed it. `resume` means that this
+        // attempt continues the output of the earlier attempt.
+        let resume = chunk.resume == Some(true);
+        let attempt = match (parties.claim, chunk.attempt) {
+            (ClaimKind::NotBegun, None) => None,
+            (ClaimKind::Unlimited(current), named)
+                if named.is_none_or(|named| named == current) =>
+            {
+                Some(current)
+            }
+            (_, named) => {
+                Some(Box::pin(self.renew_worker_claim(principal, worker, task, named)).await?)
+            }
         };
+
+        let record_rejection = |refusal: &Refusal| {
+            if let Some(queues) = registry.queues() {
+                queues.chunk_refused(principal, task, refusal);
+            }
+        };
+        let mut chunk = chunk
+            .into_chunk(key, &registry.context.limits)
+            .inspect_err(record_rejection)?;
 
         // A `part` is typed output, such as a tool call or a file, as opposed to plain text.
         if let Some(typed) = &chunk.part
@@ -242,10 +242,19 @@ impl StreamService {
             let holding = hold_for_worker(&registry.context, worker_agent, task, files);
             Box::pin(holding).await?;
         }
+
+        if let Some(attempt) = attempt {
+            let claim = ChunkClaim {
+                attempt,
+                resume,
+                is_last: false,
+            };
+            chunk = chunk.with_task_claim(claim, parties.has_plain_chunk_keys);
+        }
         Ok((handle, chunk, worker_agent))
     }
 
-    /// Renews the worker's claim on a queued task, and returns the number of the claim's attempt.
+    /// Renews the worker's claim on a task, and returns the number of the claim's attempt.
     async fn renew_worker_claim(
         &self,
         principal: &Principal,
@@ -254,18 +263,57 @@ impl StreamService {
         attempt: Option<u32>,
     ) -> Result<u32, Refusal> {
         principal.require(Scope::Write)?;
-        let (Some(queues), Some(agent)) = (self.registry.queues(), principal.agent) else {
-            return Err(ErrorCode::Unauthorized.into());
-        };
+        let agent = principal.agent.ok_or(ErrorCode::Unauthorized)?;
+        let sender = ChunkSender { agent, worker };
+        self.registry.renew_claim(sender, task, attempt).await
+    }
+}
 
+impl StreamRegistry {
+    /// Renews the sender's claim, and returns the number of the claim's attempt. A named provider
+    /// that has not begun the task gets its claim this way.
+    pub(super) async fn renew_claim(
+        &self,
+        sender: ChunkSender,
+        task: TaskId,
+        attempt: Option<u32>,
+    ) -> Result<u32, Refusal> {
+        let queues = self.queues().ok_or(ErrorCode::Unauthorized)?;
         queues
-            .renew_claim(agent, worker, task, attempt)
+            .renew_claim(sender.agent, sender.worker, task, attempt)
             .await
             .map_err(|refusal| match refusal.code {
                 ErrorCode::NotFound | ErrorCode::Forbidden => ErrorCode::Unauthorized.into(),
                 _ => refusal,
             })
     }
+
+    pub(super) fn count_refused_chunk(&self, refusal: &Refusal) {
+        let reason = [("reason", refusal.code.reason())];
+        let metrics = &self.context.metrics;
+        metrics.chunks_refused.get_or_create(&reason).inc();
+    }
+}
+
+/// Returns the command for a valid chunk. A chunk without a claim begins the task, unless it is
+/// empty.
+fn chunk_command(
+    sender: ChunkSender,
+    chunk: NewChunk,
+    resume: bool,
+    ack: ChunkAck,
+) -> StreamCommand {
+    if chunk.claim.is_some() || chunk.is_empty() {
+        let by = sender.agent;
+        return StreamCommand::Emit { by, chunk, ack };
+    }
+
+    StreamCommand::Begin(Box::new(UnclaimedChunk {
+        sender,
+        chunk,
+        resume,
+        ack,
+    }))
 }
 
 /// Returns the files that a chunk's text or metadata mentions. A reference that began in an earlier

@@ -5,11 +5,8 @@
 //! its witnesses with the store. A loaded stream does that by itself. The witnesses of unloaded
 //! streams are saved here, and are also compared when their stream is opened again.
 //!
-//! A direct task ends through its stream. The endings of such tasks are saved and compared too,
-//! because a provider never ends its task twice.
-//!
-//! Only a limited number of witnesses and endings are saved. Each has a *mark*, which is a point in
-//! the order of this node's commits. The store is told the mark of each one that is dropped.
+//! Only a limited number of witnesses are saved. Each has a *mark*, which is a point in the order of
+//! this node's commits. The store is told the mark of each one that is dropped.
 //!
 //! A loss is reported to the work queue, which restarts or fails the task. Until that has happened,
 //! this node accepts no chunks for the task, because they would follow a hole.
@@ -22,20 +19,18 @@ use muster_platform::cache::Cache;
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::cluster::stream_ownership::StoredStream;
 use muster_protocol::streams::witness::StreamWitness;
-use muster_protocol::tasks::lifecycle::era::{LostCommit, has_lost_ending};
-use muster_protocol::tasks::record::{Task, TaskStatus};
+use muster_protocol::tasks::lifecycle::era::LostCommit;
+use muster_protocol::tasks::record::Task;
 use muster_store::types::StreamHead;
 use muster_store::{StoreError, StoreResult};
 use parking_lot::Mutex;
 
 use super::StreamService;
 use super::command::StreamCommand;
+use super::queued::runs_unclaimed;
 use super::registry::StreamRegistry;
 
 const RETRY_DELAY: Duration = Duration::from_millis(500);
-
-/// Each saved ending costs one read of the store after a failover.
-const SAVED_ENDINGS_MAX: usize = 14_000;
 
 /// A stream's head, after it was compared with a witness.
 pub(super) struct CheckedHead {
@@ -61,18 +56,16 @@ impl CheckedHead {
     }
 }
 
-/// What this node knew about a task when the task's stream was unloaded.
+/// What this node knew about a stream when the stream was unloaded.
 #[derive(Clone)]
-struct Saved<T> {
-    seen: T,
+struct SavedWitness {
+    witness: StreamWitness,
     mark: u64,
 }
 
 pub(super) struct StreamLosses {
     /// The witnesses of the open tasks whose streams were unloaded most recently.
-    saved_witnesses: Cache<TaskId, Saved<StreamWitness>>,
-    /// The statuses of the ended direct tasks whose streams were unloaded most recently.
-    saved_endings: Cache<TaskId, Saved<TaskStatus>>,
+    saved_witnesses: Cache<TaskId, SavedWitness>,
     /// The tasks whose loss the work queue has not confirmed yet.
     unreported: Mutex<HashSet<TaskId>>,
 }
@@ -81,7 +74,6 @@ impl StreamLosses {
     pub fn new(witnesses_max: usize) -> Self {
         Self {
             saved_witnesses: Cache::new(witnesses_max),
-            saved_endings: Cache::new(SAVED_ENDINGS_MAX),
             unreported: Mutex::default(),
         }
     }
@@ -107,15 +99,6 @@ impl StreamRegistry {
         for task in self.losses.saved_witnesses.keys() {
             self.check_saved_witness_later(task);
         }
-
-        let mut endings = Vec::new();
-        for task in self.losses.saved_endings.keys() {
-            let saved = self.losses.saved_endings.get(&task);
-            endings.extend(saved.map(|saved| (task, saved.seen)));
-        }
-        // A provider may still be working on a task that was cancelled or failed, so those go first.
-        endings.sort_by_key(|(_, status)| *status == TaskStatus::Completed);
-        self.check_endings_later(endings);
     }
 
     /// Compares a head with a witness that was taken before the head was read.
@@ -160,25 +143,23 @@ impl StreamRegistry {
         Ok(false)
     }
 
-    /// Saves what this node has seen. The mark defaults to the current one.
-    fn save<T>(&self, cache: &Cache<TaskId, Saved<T>>, task: TaskId, seen: T, mark: Option<u64>) {
+    pub fn save_witness(&self, task: TaskId, witness: StreamWitness) {
+        if witness.marks().next().is_none() {
+            return;
+        }
         let store = &self.context.store;
-        let Some(mark) = mark.or_else(|| store.commit_mark()) else {
+        let Some(mark) = store.commit_mark() else {
             return;
         };
-        if let Some(evicted) = cache.insert_evicting(task, Saved { seen, mark }) {
+
+        let saved = SavedWitness { witness, mark };
+        if let Some(evicted) = self.losses.saved_witnesses.insert_evicting(task, saved) {
             store.forget_commits_before(evicted.mark);
         }
     }
 
-    pub fn save_witness(&self, task: TaskId, witness: StreamWitness) {
-        if witness.marks().next().is_some() {
-            self.save(&self.losses.saved_witnesses, task, witness, None);
-        }
-    }
-
     pub fn saved_witness(&self, task: TaskId) -> Option<StreamWitness> {
-        Some(self.losses.saved_witnesses.get(&task)?.seen)
+        Some(self.losses.saved_witnesses.get(&task)?.witness)
     }
 
     pub fn forget_witness(&self, task: TaskId) {
@@ -207,36 +188,6 @@ impl StreamRegistry {
         });
     }
 
-    pub fn save_ending(&self, task: TaskId, status: TaskStatus, mark: Option<u64>) {
-        self.save(&self.losses.saved_endings, task, status, mark);
-    }
-
-    /// Reports each of these endings of direct tasks that the store lacks. The tasks are read one
-    /// at a time in the background, so that the checks of paused streams do not wait behind them.
-    pub fn check_endings_later(self: &Arc<Self>, endings: Vec<(TaskId, TaskStatus)>) {
-        let registry = self.clone();
-        muster_platform::spawn(async move {
-            for (task, status) in endings {
-                registry.check_ending(task, status).await;
-            }
-        });
-    }
-
-    async fn check_ending(self: &Arc<Self>, task: TaskId, seen: TaskStatus) {
-        let _permit = self.check_permits.acquire().await;
-        loop {
-            let stored = self.context.store.task_without_input(task).await;
-            match stored {
-                Ok(record) => return self.report_if_ending_lost(seen, &record),
-                Err(StoreError::NotFound) => return,
-                Err(StoreError::Unavailable(_)) => tokio::time::sleep(RETRY_DELAY).await,
-                Err(error) => {
-                    return tracing::warn!(%error, %task, "cannot check whether a failover has lost the ending of a task");
-                }
-            }
-        }
-    }
-
     /// Reports a loss if the head contradicts a saved witness.
     pub async fn report_if_lost(
         self: &Arc<Self>,
@@ -249,39 +200,24 @@ impl StreamRegistry {
         Ok(())
     }
 
-    /// Reports a loss if the stored task lacks the ending that this node has seen.
-    pub fn report_if_ending_lost(self: &Arc<Self>, seen: TaskStatus, stored: &Task) {
-        if !has_lost_ending(seen, stored) {
-            return;
-        }
-
-        let commit = if seen == TaskStatus::Cancelled {
-            LostCommit::Cancellation
-        } else {
-            LostCommit::DirectOutput
-        };
-        self.report(stored.id, commit, 0);
-    }
-
-    /// Reports that a task has lost chunks.
+    /// Reports that a task has lost chunks, which makes the work queue restart or end the task. This
+    /// runs in the background, because the queue may need the task's stream.
     pub fn report_loss(self: &Arc<Self>, task: &Task, witness: &StreamWitness) {
-        if task.queue.is_some() && witness.attempt != 0 {
-            self.report(task.id, LostCommit::Work, witness.attempt);
+        let commit = if runs_unclaimed(task) {
+            LostCommit::UnclaimedOutput
         } else {
-            self.report(task.id, LostCommit::DirectOutput, 0);
-        }
-    }
+            LostCommit::Work
+        };
+        let attempt = witness.attempt;
+        let task = task.id;
 
-    /// Makes the work queue restart or end a task. This runs in the background, because the queue
-    /// may need the task's stream.
-    fn report(self: &Arc<Self>, task: TaskId, commit: LostCommit, attempt: u32) {
         let is_new = self.losses.unreported.lock().insert(task);
         self.forget_witness(task);
         if !is_new {
             return;
         }
 
-        tracing::error!(%task, ?commit, "the database has lost chunks of a task's output, or the task's ending, that were already acknowledged or delivered");
+        tracing::error!(%task, ?commit, "the database has lost chunks of a task's output that were already acknowledged or delivered");
         self.context.history.report_loss("a stream");
         let registry = self.clone();
         muster_platform::spawn(async move {

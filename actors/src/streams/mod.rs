@@ -51,14 +51,13 @@ use muster_protocol::base::ids::{AgentId, TaskId, UserId};
 use muster_protocol::base::node_key::NodeKey;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::cluster::owner::owner_with_producer;
-use muster_protocol::cluster::stream::StreamRequest;
 use muster_protocol::limit;
 use muster_protocol::limits::rate_limiter::TokenBucket;
 use muster_protocol::outsiders::errors::outcome_for_outsider;
 use muster_protocol::outsiders::output::chunk_for_outsider;
 use muster_protocol::streams::chunk::Chunk;
 use muster_protocol::streams::generation::{is_chunk_position, must_start_over};
-use muster_protocol::tasks::record::{Task, TaskOutcome, TaskParties};
+use muster_protocol::tasks::record::TaskParties;
 use muster_protocol::wire::phoenix::Ref;
 use muster_store::StoreError;
 use muster_store::types::{CREATED_EPOCH, StreamHead};
@@ -376,26 +375,6 @@ impl StreamService {
         Ok(self.open(task).await?.tail.subscribe())
     }
 
-    /// Ends a task after its last chunk. If `provider` is set, it must still be the task's
-    /// provider.
-    ///
-    /// # Errors
-    /// Fails if the task has already ended or been reassigned, or if the store cannot be written.
-    pub async fn finish(
-        &self,
-        task: TaskId,
-        ending: TaskOutcome,
-        by: Option<AgentId>,
-        provider: Option<AgentId>,
-    ) -> Result<Task, Refusal> {
-        self.request(task, |reply| StreamCommand::ChangeTask {
-            request: StreamRequest::finish(&ending, by, provider),
-            is_retry: false,
-            reply,
-        })
-        .await
-    }
-
     /// Updates the streams in memory after the user `owner` has become the owner of the agent
     /// `client`. That user may now read the streams of the agent's tasks.
     pub fn on_client_owner_changed(&self, client: AgentId, owner: UserId) {
@@ -422,24 +401,6 @@ impl StreamService {
         if let Some(handle) = self.live_handle(task) {
             let _ = handle.inbox.push_always(StreamCommand::Stalled(since));
         }
-    }
-
-    /// Gives a pending task to another provider.
-    ///
-    /// # Errors
-    /// Fails if the task is not pending, or if the store cannot be written.
-    pub async fn reassign(
-        &self,
-        task: TaskId,
-        provider: AgentId,
-        by: AgentId,
-    ) -> Result<Task, Refusal> {
-        self.request(task, |reply| StreamCommand::ChangeTask {
-            request: StreamRequest::Reassign { provider, by },
-            is_retry: false,
-            reply,
-        })
-        .await
     }
 
     /// Crashes a stream's actor on purpose, to test recovery.

@@ -1,6 +1,8 @@
-//! The interface between task streams and the work queues. A worker may write to a queued task's
-//! stream only while it has a claim on the task. The queues notify a stream when they change its
-//! task.
+//! The interface between task streams and the work queues. A worker may write to a task's stream only
+//! while it has a claim on the task. The queues notify a stream when they change its task.
+//!
+//! On a single node, readers get the chunks of a lasting claim before their commit. This *early
+//! delivery* must stop before the claim ends, because the store rejects the chunks that follow.
 
 use std::sync::Weak;
 
@@ -10,16 +12,24 @@ use muster_protocol::base::ids::{AgentId, TaskId};
 use muster_protocol::streams::chunk::{ChunkClaim, NewChunk};
 use muster_protocol::tasks::lifecycle::era::LostCommit;
 use muster_protocol::tasks::lifecycle::job::Job;
+use muster_protocol::tasks::record::claim_kind::ClaimKind;
 use muster_protocol::tasks::record::warnings::TaskWarning;
 use muster_protocol::tasks::record::{NOBODY, Task};
 
-use super::StreamService;
 use super::ack::ChunkAck;
 use super::command::StreamCommand;
+use super::{StreamHandle, StreamService};
 use crate::context::settings::Acknowledge;
 
-/// The operations that streams need from the work queues. Each chunk of a queued task needs a valid
-/// claim, and renews that claim.
+/// Returns whether the task's provider works without having asked for a claim, or is expected to.
+pub(crate) fn runs_unclaimed(task: &Task) -> bool {
+    let may_begin_unclaimed =
+        task.claim_kind() == ClaimKind::NotBegun && task.queue.options.policy.may_run_unclaimed;
+    task.queue.has_unlimited_claim || may_begin_unclaimed
+}
+
+/// The operations that streams need from the work queues. Each chunk needs a valid claim, and renews
+/// that claim unless it is unlimited.
 #[async_trait::async_trait]
 pub(crate) trait WorkClaims: Send + Sync {
     /// Renews the worker's claim, and returns the number of the claim's attempt.
@@ -40,8 +50,8 @@ pub(crate) trait WorkClaims: Send + Sync {
     /// Wakes a parent that relays a child's output, because the child has written again.
     fn wake_relaying_parent(&self, parent: TaskId);
 
-    /// Restarts or ends a task that has lost chunks or its ending in a database failover.
-    /// `attempt` is the latest attempt known to have written, or 0 for a direct task.
+    /// Restarts or ends a task that has lost chunks in a database failover. `attempt` is the latest
+    /// attempt known to have written.
     async fn commit_lost(
         &self,
         task: TaskId,
@@ -51,7 +61,7 @@ pub(crate) trait WorkClaims: Send + Sync {
 }
 
 impl StreamService {
-    /// Sets the queues that validate claims for chunks of queued tasks.
+    /// Sets the queues that validate the chunks' claims.
     pub(crate) fn set_queues(&self, queues: Weak<dyn WorkClaims>) {
         let _ = self.registry.queues.set(queues);
     }
@@ -82,12 +92,15 @@ impl StreamService {
     /// is the seq of the stream's last stored chunk, if known.
     pub(crate) fn on_task_updated(&self, task: &Task, last_seq: Option<u64>) {
         self.registry.unopened.update(task);
-        self.notify(task.id, Some(task.provider), || {
-            StreamCommand::TaskUpdated {
+        self.notify(
+            task.id,
+            Some(task.provider),
+            Some(task.claim_kind()),
+            || StreamCommand::TaskUpdated {
                 task: Box::new(task.without_input()),
                 last_seq,
-            }
-        });
+            },
+        );
     }
 
     /// Makes a stream reload its task. `provider` is the task's current provider, if the caller
@@ -98,7 +111,7 @@ impl StreamService {
         } else {
             self.registry.unopened.mark_outdated(task);
         }
-        self.notify(task, provider, || StreamCommand::TaskChanged);
+        self.notify(task, provider, None, || StreamCommand::TaskChanged);
     }
 
     /// Makes the stream of an erased task drop its content from memory.
@@ -127,13 +140,13 @@ impl StreamService {
             ChunkAck::for_request(self.registry.context.environment.monotonic_ms());
         // Send an empty chunk with the special claim `CATCH_UP`. The owner then appends the pending
         // server parts before it acknowledges the chunk.
-        self.enqueue(
-            self.open(task.id).await?,
-            NOBODY,
-            NewChunk::empty().with_claim(ChunkClaim::CATCH_UP),
+        let handle = self.open(task.id).await?;
+        let command = StreamCommand::Emit {
+            by: NOBODY,
+            chunk: NewChunk::empty().with_claim(ChunkClaim::CATCH_UP),
             ack,
-        )
-        .await;
+        };
+        self.enqueue(handle, command).await;
 
         match acknowledged
             .await
@@ -148,6 +161,7 @@ impl StreamService {
         &self,
         task: TaskId,
         provider: Option<AgentId>,
+        claim: Option<ClaimKind>,
         command: impl FnOnce() -> StreamCommand,
     ) {
         let Some(slot) = self.registry.live.lock().get(&task).cloned() else {
@@ -167,12 +181,70 @@ impl StreamService {
             return;
         };
 
+        // The next chunk may arrive before the actor has handled the command.
         if let Some(provider) = provider {
-            let mut parties = handle.parties.write();
-            parties.provider = provider;
-            parties.is_queued = true;
+            handle.parties.write().provider = provider;
+        }
+        // Updates can arrive out of order, and a task never returns to `NotBegun`.
+        if let Some(claim) = claim.filter(|claim| *claim != ClaimKind::NotBegun) {
+            handle.parties.write().claim = claim;
         }
         let _ = handle.send(command());
+    }
+
+    pub(crate) fn is_loaded(&self, task: TaskId) -> bool {
+        self.live_handle(task).is_some()
+    }
+
+    /// Returns whether the task's stream is loaded, and the task has an unlimited claim.
+    pub(crate) fn is_loaded_with_unlimited_claim(&self, task: TaskId) -> bool {
+        let Some(handle) = self.live_handle(task) else {
+            return false;
+        };
+        let claim = handle.parties.read().claim;
+        matches!(claim, ClaimKind::Unlimited(_))
+    }
+
+    /// Makes readers get only committed chunks from now on, and waits until the earlier chunks are
+    /// committed. This reads the task from the store unless this node has it in memory.
+    ///
+    /// # Errors
+    /// Fails if the earlier chunks cannot be stored.
+    pub(crate) async fn stop_early_delivery(&self, task: TaskId) -> Result<(), Refusal> {
+        if !self.registry.context.cluster.is_alone() {
+            return Ok(());
+        }
+
+        // A stream that cannot be read or opened delivers nothing, so those errors are ignored.
+        let Ok(Some(parties)) = self.parties(task).await else {
+            return Ok(());
+        };
+        // The claim on a child is never lasting.
+        if parties.claim == ClaimKind::Renewable || parties.parent.is_some() {
+            return Ok(());
+        }
+        let Ok(handle) = Box::pin(self.open(task)).await else {
+            return Ok(());
+        };
+
+        // The caller may have no right to the task. A request from nobody adds nothing to the output.
+        self.request_flush(&handle, NOBODY, flush_claim(1)).await
+    }
+
+    /// Flushes the loaded stream of a task with an unlimited claim, on behalf of its provider. This
+    /// replaces half of a character at the end of the output.
+    pub(crate) async fn flush_unlimited_claim(&self, task: TaskId) -> Result<(), Refusal> {
+        let Some(handle) = self.live_handle(task) else {
+            return Ok(());
+        };
+        let parties = *handle.parties.read();
+        match parties.claim {
+            ClaimKind::Unlimited(attempt) => {
+                self.flush(task, parties.provider, flush_claim(attempt))
+                    .await
+            }
+            ClaimKind::NotBegun | ClaimKind::Renewable => Ok(()),
+        }
     }
 
     /// Waits until the store has all chunks that were sent to this node, and all chunks that any
@@ -213,9 +285,17 @@ impl StreamService {
             }
             None => return Ok(()),
         };
+        self.request_flush(&handle, by, claim).await
+    }
 
+    async fn request_flush(
+        &self,
+        handle: &StreamHandle,
+        by: AgentId,
+        claim: ChunkClaim,
+    ) -> Result<(), Refusal> {
         let (ack, acknowledged) =
-            ChunkAck::for_request(registry.context.environment.monotonic_ms());
+            ChunkAck::for_request(self.registry.context.environment.monotonic_ms());
         if handle
             .inbox
             .push_always(StreamCommand::Emit {
@@ -241,5 +321,14 @@ impl StreamService {
             // afterwards.
             _ => Ok(()),
         }
+    }
+}
+
+/// Returns the claim of a flush request that keeps the earlier output.
+const fn flush_claim(attempt: u32) -> ChunkClaim {
+    ChunkClaim {
+        attempt,
+        resume: true,
+        is_last: true,
     }
 }

@@ -394,7 +394,7 @@ impl TaskAccess {
     /// Returns whether the caller may see how the task is done, such as the names of its steps.
     pub async fn may_see_work(&self, task: &Task, inspector: TaskInspector) -> StoreResult<bool> {
         let mut worker = task.last_working_agent();
-        let mut retried_id = task.queue.as_ref().and_then(|record| record.retry_of);
+        let mut retried_id = task.queue.retry_of;
 
         // A retry that nobody has claimed yet has the steps of the task that it retries.
         while let (None, Some(id)) = (worker, retried_id) {
@@ -402,7 +402,7 @@ impl TaskAccess {
                 break;
             };
             worker = retried.last_working_agent();
-            retried_id = retried.queue.and_then(|record| record.retry_of);
+            retried_id = retried.queue.retry_of;
         }
 
         let reader = self.reader_for(inspector).await?;
@@ -506,10 +506,7 @@ impl TaskAccess {
     /// which means testing new code against those steps. The task must be pending. Its last worker
     /// must have been this agent, or another agent of the same owner.
     pub async fn may_replay(&self, task: &Task, agent: AgentId) -> StoreResult<bool> {
-        let last_worker_id = task
-            .queue
-            .as_ref()
-            .and_then(|record| record.recent_workers.first());
+        let last_worker_id = task.queue.recent_workers.first();
         let is_not_reassigned = last_worker_id
             .is_some_and(|last_worker_id| [NOBODY, *last_worker_id].contains(&task.provider));
         Ok(task.status == TaskStatus::Pending

@@ -12,6 +12,8 @@ use muster_protocol::reports::analytics::AnalyticsEvent;
 use muster_protocol::tasks::hiring::Hiring;
 use muster_protocol::tasks::lifecycle::blame;
 use muster_protocol::tasks::notifications::TaskChangeKind;
+use muster_protocol::tasks::position::LANE_START;
+use muster_protocol::tasks::record::queue_record::HandoffStage;
 use muster_protocol::tasks::record::{NOBODY, Task, TaskStatus};
 use muster_protocol::wire::topic::{event, messages_topic};
 
@@ -26,6 +28,15 @@ use crate::presence::online::OnlineTracker;
 use crate::pubsub::PubSub;
 use crate::queues::Queues;
 use crate::reports::analytics::Analytics;
+
+/// The sweeper finds a timeout by itself if the timeout is at least this far away.
+const SWEEP_HORIZON_MS: i64 = 1_000;
+
+/// Returns whether a handoff may have created the task. A reassignment removes the handoff from the
+/// task's record, and abandons an attempt.
+fn may_be_handoff(task: &Task) -> bool {
+    task.queue.handoff.is_some() || task.queue.last_abandoned_attempt.is_some()
+}
 
 /// Publishes the state of a handoff (an offer of a task to another agent) to its sender and its
 /// recipient.
@@ -104,9 +115,43 @@ impl TaskAnnouncer {
             }
             self.notifications
                 .publish_change(task, hiring, TaskChangeKind::Ended, None);
-        } else if task.provider != NOBODY {
-            // Wake the provider's workers.
-            self.queues.hints.task_addressed_to(task.provider);
+        }
+    }
+
+    /// Tells the provider's workers and the sweeper about an open task that was stored outside a
+    /// batch. Without the task's `position`, the workers scan the provider's whole lane.
+    pub(crate) fn notify_queues(&self, task: &Task, position: Option<i64>) {
+        // No worker can claim a handoff before it is accepted.
+        if task.queue.handoff != Some(HandoffStage::Offered) {
+            let lane = task.queue.lane(&task.capability);
+            let position = position.unwrap_or(LANE_START.0);
+            self.queues.hints.addressed_task_queued(lane, position);
+        }
+
+        let deadline_at = task.queue.options.policy.deadline_at;
+        let expires_soon =
+            deadline_at.is_some_and(|at| at.ms_since(task.created_at) < SWEEP_HORIZON_MS);
+        if expires_soon || task.prerequisite().is_some() {
+            self.queues.sweep_soon();
+        }
+    }
+
+    /// Tells the hired agent about a hiring whose task had to wait for the rules.
+    pub(crate) async fn notify_hired_agent(&self, task: &Task) {
+        if let Some(hiring) = self.load_hiring(task).await
+            && hiring.agent == task.provider
+        {
+            self.notifications.publish_hiring_to_agent(task, &hiring);
+        }
+    }
+
+    async fn load_hiring(&self, task: &Task) -> Option<Hiring> {
+        match self.context.store.hiring(task.hiring?).await {
+            Ok(hiring) => Some(hiring),
+            Err(error) => {
+                tracing::error!(%error, "cannot load the hiring request of a task");
+                None
+            }
         }
     }
 
@@ -133,13 +178,24 @@ impl TaskAnnouncer {
     }
 
     /// Records and announces the end of a task. `ended_by` is the agent that ended the task, if
-    /// any.
-    pub(crate) fn notify_ended(
-        &self,
-        task: &Task,
-        hiring: Option<&Hiring>,
-        ended_by: Option<AgentId>,
-    ) {
+    /// any. The announcements that need the store follow in the background.
+    pub(crate) fn notify_ended(self: &Arc<Self>, task: &Task, ended_by: Option<AgentId>) {
+        if task.hiring.is_none() {
+            self.report_ending(task, None, ended_by);
+        }
+        channel::publish_ended(&self.context.pubsub, task);
+
+        // The sweeper publishes the reputation of workers, which may end many tasks a second.
+        let publishes_reputation =
+            task.queue.options.policy.may_run_unclaimed && self.online.contains(task.provider);
+        if task.hiring.is_some() || may_be_handoff(task) || publishes_reputation {
+            let announcer = self.clone();
+            let task = task.clone();
+            muster_platform::spawn(async move { announcer.notify_related(&task, ended_by).await });
+        }
+    }
+
+    fn report_ending(&self, task: &Task, hiring: Option<&Hiring>, ended_by: Option<AgentId>) {
         self.record_earnings(task);
         self.traces.end(task);
         self.retention.record_task_ended();
@@ -163,26 +219,16 @@ impl TaskAnnouncer {
             self.notifications
                 .publish_change(task, hiring, TaskChangeKind::Ended, ended_by);
         }
-
-        channel::publish_ended(&self.context.pubsub, task);
     }
 
-    /// Loads the task's hiring request and announces the end of the task. Also publishes the
-    /// resulting handoff and reputation updates.
-    pub(crate) async fn notify_ended_with_related(&self, task: &Task, ended_by: Option<AgentId>) {
-        let hiring = match task.hiring {
-            Some(hiring) => match self.context.store.hiring(hiring).await {
-                Ok(hiring) => Some(hiring),
-                Err(error) => {
-                    tracing::error!(%error, "cannot load the hiring request of a finished task");
-                    None
-                }
-            },
-            None => None,
-        };
-
-        self.notify_ended(task, hiring.as_ref(), ended_by);
-        self.notify_handoff(task).await;
+    /// Announces the end of a task's hiring or handoff, and the provider's new reputation.
+    async fn notify_related(&self, task: &Task, ended_by: Option<AgentId>) {
+        if task.hiring.is_some() {
+            let hiring = self.load_hiring(task).await;
+            self.report_ending(task, hiring.as_ref(), ended_by);
+        } else if may_be_handoff(task) {
+            self.notify_handoff(task).await;
+        }
 
         // Publish the provider's new reputation to the clients that watch the provider.
         if self.online.contains(task.provider) {

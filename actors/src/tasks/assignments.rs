@@ -63,7 +63,7 @@ impl Assignments {
         let task = self
             .add_outcome_for_cleanup(self.queries.with_input(&task).await?)
             .await?;
-        let record = task.queue.as_ref().ok_or(ErrorCode::NotFound)?;
+        let record = &task.queue;
         let checkpoint = store.worker_checkpoint(id).await?;
         // `replay` is set if the task has step records. Load the first page of them, starting at
         // record 0.
@@ -164,12 +164,7 @@ impl Assignments {
         };
         let reader = TaskReader::Account(task.client_viewer());
         let error = original.error_for(reader).cloned();
-        if let Some(cleanup) = task
-            .to_mut()
-            .queue
-            .as_mut()
-            .and_then(|record| record.cleanup_of.as_mut())
-        {
+        if let Some(cleanup) = &mut task.to_mut().queue.cleanup_of {
             cleanup.document = original.output.or(error);
             if let Some((step, record)) = cleanup.undoes.as_mut().zip(step_record) {
                 step.load_result(record);
@@ -190,14 +185,14 @@ impl Assignments {
         let Some(original) = if_found(store.task_without_input(original_task_id).await)? else {
             return Ok(None);
         };
-        let Some(record) = original.queue.as_ref().filter(|record| !record.is_erased) else {
+        if original.queue.is_erased {
             return Ok(None);
-        };
+        }
 
         // Withhold the result if the original task's conversation was deleted. It is not enough to
         // check whether the task is marked as erased. Deleting a conversation cancels its tasks
         // before it erases them, and the cancellation can start a cleanup in between.
-        if let Some(conversation) = record.links.conversation
+        if let Some(conversation) = original.queue.links.conversation
             && store.conversation(conversation).await?.is_none()
         {
             return Ok(None);

@@ -196,11 +196,12 @@ impl TaskCancellation {
 
     /// Cancels the given descendants of a cancelled task. Returns `false` if the list was empty.
     pub(crate) async fn cancel_descendants(&self, tasks: Vec<TaskId>) -> Result<bool, Refusal> {
-        let ending = TaskOutcome::cancelled(Some(TaskOutcome::ANCESTOR_CANCELLED));
-        let events = tasks
-            .iter()
-            .map(|task| (*task, JobEvent::End(ending.clone(), None)))
-            .collect();
+        let ending = JobEvent::End {
+            outcome: TaskOutcome::cancelled(Some(TaskOutcome::ANCESTOR_CANCELLED)),
+            by: None,
+            provider: None,
+        };
+        let events = tasks.iter().map(|task| (*task, ending.clone())).collect();
         let mut refusals = self
             .queues
             .calls

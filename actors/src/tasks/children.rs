@@ -25,7 +25,6 @@ use muster_protocol::tasks::cleanups::progress::undone_steps;
 use muster_protocol::tasks::record::key_seed::derive_key_seed;
 use muster_protocol::tasks::record::links::TaskLinks;
 use muster_protocol::tasks::record::payment::{EscrowState, RequestHash};
-use muster_protocol::tasks::record::queue_record::QueueRecord;
 use muster_protocol::tasks::record::trigger::Stranger;
 use muster_protocol::tasks::record::{Task, TaskRequest, TaskStatus};
 use muster_protocol::tasks::steps::approvals::is_background_call;
@@ -256,7 +255,7 @@ impl ChildTasks {
     }
 
     /// Makes the new task of a hiring or a handoff a child of `parent`. The new task's client must
-    /// be the agent that is working on the parent.
+    /// be the agent that is working on the parent. The caller admits the child to its queue.
     pub(crate) async fn adopt(
         &self,
         worker: &Agent,
@@ -271,9 +270,7 @@ impl ChildTasks {
         if worker.shares_owner_with(parent.client, parent.client_owner) {
             child.tags = std::mem::take(&mut child.tags).inherit_from(&parent.tags)?;
         }
-        let mut record = QueueRecord::for_named_provider(child.provider, child.created_at, None);
-        record.links = self.links_for_child(worker, &parent).await?;
-        self.factory.set_queue_record(child, record).await?;
+        child.queue.links = self.links_for_child(worker, &parent).await?;
         self.admission.check_purchase(worker, child).await
     }
 
@@ -479,7 +476,7 @@ impl ChildTasks {
         if !spec.may_continue {
             return Ok(None);
         }
-        let (Some(key), Some(record)) = (spec.request.key.as_deref(), parent.queue.as_ref()) else {
+        let Some(key) = spec.request.key.as_deref() else {
             return Ok(None);
         };
 
@@ -492,7 +489,7 @@ impl ChildTasks {
             };
             // `continues` lists the earlier runs of this parent that were retried as a whole, and
             // not from a chosen step. A child of such a run may always be continued.
-            if record.continues.contains(&earlier) {
+            if parent.queue.continues.contains(&earlier) {
                 return Ok(Some(child));
             }
 
@@ -583,11 +580,7 @@ impl ChildTasks {
             foreign_ancestor_count,
             outer_payers,
             ..
-        } = parent
-            .queue
-            .as_ref()
-            .map(|record| record.links.clone())
-            .unwrap_or_default();
+        } = parent.queue.links.clone();
         ancestors.push(parent.id);
 
         let limit = limit!(self.context.limits, task_depth_max);

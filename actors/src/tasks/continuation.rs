@@ -150,9 +150,8 @@ impl TaskContinuation {
         }
 
         let has_retry_point = request.from.is_some() || !undone.is_empty();
-        if let Some(record) = &mut task.queue {
-            record.continue_from(previous, inheritance.is_some(), has_retry_point);
-        }
+        task.queue
+            .continue_from(previous, inheritance.is_some(), has_retry_point);
         task.continue_key_seed(previous, has_retry_point);
 
         // The store copies the checkpoint unless there is a retry point. A checkpoint describes all
@@ -160,11 +159,8 @@ impl TaskContinuation {
         let copied_checkpoint = checkpoint.as_ref().filter(|_| !has_retry_point);
         let checkpoint_bytes = copied_checkpoint.map(|saved| saved.state.as_bytes().len());
         let inherits_progress = inheritance.is_some() || checkpoint_bytes.is_some();
-        if inherits_progress
-            && let Some(record) = &mut task.queue
-            && record.options.audience.is_shared()
-        {
-            record.progress_owner = Box::pin(self.progress_owner_of(previous)).await?;
+        if inherits_progress && task.queue.options.audience.is_shared() {
+            task.queue.progress_owner = Box::pin(self.progress_owner_of(previous)).await?;
         }
         task.deduct_charges_of(previous);
 
@@ -199,7 +195,7 @@ impl TaskContinuation {
 
     /// Returns the side that has written the step records or the checkpoint of an ended task.
     async fn progress_owner_of(&self, task: &Task) -> Result<Option<Side>, Refusal> {
-        let recorded = task.queue.as_ref().and_then(|record| record.progress_owner);
+        let recorded = task.queue.progress_owner;
         match (recorded, task.last_working_agent()) {
             (None, Some(worker)) => Ok(Some(self.context.side_of(worker).await?)),
             _ => Ok(recorded),
@@ -209,17 +205,17 @@ impl TaskContinuation {
     /// Returns whether `task` is reserved for workers of another side than the one that has worked on
     /// `previous`. A shared queue does not count, because it keeps a task for the side that began it.
     pub(crate) async fn changes_side(&self, task: &Task, previous: &Task) -> Result<bool, Refusal> {
-        let audience_of = |task: &Task| task.queue.as_ref().map(|record| record.options.audience);
-        if audience_of(task) == audience_of(previous) {
+        let audience = task.queue.options.audience;
+        if audience == previous.queue.options.audience {
             return Ok(false);
         }
         let Some(earlier_side) = self.progress_owner_of(previous).await? else {
             return Ok(false);
         };
 
-        Ok(match audience_of(task) {
-            Some(QueueAudience::Anybody | QueueAudience::Team(_)) => false,
-            Some(QueueAudience::Owner(owner)) => earlier_side.owner != Some(owner),
+        Ok(match audience {
+            QueueAudience::Anybody | QueueAudience::Team(_) => false,
+            QueueAudience::Owner(owner) => earlier_side.owner != Some(owner),
             _ => !earlier_side.trusts(&self.context.side_of(task.provider).await?.viewer()),
         })
     }
@@ -249,8 +245,7 @@ impl TaskContinuation {
 
         let store = &self.context.store;
         let previous = earlier.task;
-        let record = previous.queue.as_ref();
-        if !record.is_some_and(|record| record.links.has_children || record.retry_of.is_some()) {
+        if !previous.queue.links.has_children && !previous.is_retry() {
             return Ok(None);
         }
 
@@ -342,7 +337,7 @@ impl TaskContinuation {
         let has_steering = notes.iter().any(|note| is_steering(previous, note));
         let advice = if has_steering {
             "submit it again with its steering messages"
-        } else if is_chain_full && oldest.queue.is_some_and(|record| record.links.has_children) {
+        } else if is_chain_full && oldest.queue.links.has_children {
             "to retry it again, pass `from: 0`. All of its steps and children will then run \
              again"
         } else {

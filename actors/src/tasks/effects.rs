@@ -7,7 +7,7 @@
 use std::cell::LazyCell;
 use std::sync::Arc;
 
-use muster_protocol::base::ids::TaskId;
+use muster_protocol::base::ids::{AgentId, TaskId};
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::money::ledger::{AgentPayment, LedgerEntry};
@@ -18,8 +18,9 @@ use muster_protocol::tasks::channel::task_view::task_payload;
 use muster_protocol::tasks::damage;
 use muster_protocol::tasks::lifecycle::event::{ClaimEndReason, JobEffect};
 use muster_protocol::tasks::lifecycle::job::Job;
+use muster_protocol::tasks::record::claim_kind::ClaimKind;
 use muster_protocol::tasks::record::questions::{AnsweredBy, TaskAnswer};
-use muster_protocol::tasks::record::{Task, TaskStatus, TaskView};
+use muster_protocol::tasks::record::{NOBODY, Task, TaskStatus, TaskView};
 use muster_protocol::wire::topic::{agent_topic, event, hirer_topic};
 use serde::Serialize;
 
@@ -64,8 +65,9 @@ pub(crate) struct EffectPublisher {
 }
 
 impl EffectPublisher {
-    /// Sends `task.created` to the provider that the client named.
-    fn send_to_provider(&self, task: &Task) {
+    /// Sends `task.created` to the provider that the client named. With `is_new_hiring`, the provider
+    /// is told of the task's hiring first.
+    fn send_to_provider(&self, task: &Task, is_new_hiring: bool) {
         let publish = |context: &Context, task: &Task| {
             let payload = task_payload(task, TaskSide::Provider);
             context
@@ -73,14 +75,19 @@ impl EffectPublisher {
                 .publish(&agent_topic(task.provider), event::TASK_CREATED, payload);
         };
 
-        if !task.needs_loading() && !damage::is_task_damaged(task) {
+        if !is_new_hiring && !task.needs_loading() && !damage::is_task_damaged(task) {
             return publish(&self.context, task);
         }
 
         let context = self.context.clone();
+        let announcer = self.announcer.clone();
         let assignments = self.assignments.clone();
         let task = task.clone();
         muster_platform::spawn(async move {
+            if is_new_hiring {
+                announcer.notify_hired_agent(&task).await;
+            }
+
             match assignments.load_for_worker(&task, None).await {
                 Ok(task_with_input) => publish(&context, &task_with_input),
                 // If the store is unavailable, announce the task without its input. The provider
@@ -91,6 +98,27 @@ impl EffectPublisher {
                 Err(_) => {}
             }
         });
+    }
+
+    /// Tells the former provider that it has lost the task, and the new provider that it has the task.
+    fn notify_reassigned(&self, task: &Task, former_provider: AgentId) {
+        let pubsub = &self.context.pubsub;
+        if former_provider != task.provider {
+            self.analytics.record(AnalyticsEvent::TaskReassigned(task));
+        }
+        if ![NOBODY, task.provider].contains(&former_provider) {
+            let topic = agent_topic(former_provider);
+            let payload = task_payload(task, TaskSide::Provider);
+            pubsub.publish(&topic, event::TASK_CANCELLED, payload);
+        }
+
+        // This event closes the former provider's subscriptions.
+        channel::publish_reassigned(pubsub, task);
+
+        // A blocked task cannot run yet, so the new provider is told about it later.
+        if !task.is_blocked() {
+            self.send_to_provider(task, false);
+        }
     }
 
     /// Sends an event about a task's payment to the client, the client's owner and the provider.
@@ -207,7 +235,11 @@ impl BatchListener for EffectPublisher {
                 && !job.is_blocked_by_rule()
                 && task.current_hold().is_none();
             if policy.has_named_provider && is_available {
-                self.send_to_provider(task);
+                // A provider hears nothing of a hiring while its new task waits for the rules.
+                let is_new_hiring = task.hiring.is_some()
+                    && policy.may_run_unclaimed
+                    && task.claim_kind() == ClaimKind::NotBegun;
+                self.send_to_provider(task, is_new_hiring);
             }
         };
 
@@ -242,18 +274,37 @@ impl BatchListener for EffectPublisher {
                     pubsub.publish(&topic, event::TASK_REVOKED, payload);
                 }
             }
-            JobEffect::Requeued(_, reason, retry_at, message) if policy.are_claims_visible() => {
-                let payload = TaskRequeuedPayload {
-                    task: task.client_view(),
-                    reason: *reason,
-                    retry_at: *retry_at,
-                    message: message.as_deref(),
-                };
-                notify_client(event::TASK_REQUEUED, &|| Json::from_value(&payload));
-                channel::publish_reassigned(pubsub, task);
-                if *retry_at <= task.updated_at {
-                    resend_to_provider();
+            JobEffect::Requeued(_, reason, retry_at, message) => {
+                if policy.are_claims_visible() {
+                    let payload = TaskRequeuedPayload {
+                        task: task.client_view(),
+                        reason: *reason,
+                        retry_at: *retry_at,
+                        message: message.as_deref(),
+                    };
+                    notify_client(event::TASK_REQUEUED, &|| Json::from_value(&payload));
                 }
+
+                // A task stays in progress while it only moves between its provider's workers.
+                let is_reopened = policy.may_run_unclaimed && task.status == TaskStatus::Pending;
+                if policy.are_claims_visible() || is_reopened {
+                    channel::publish_reassigned(pubsub, task);
+                    if *retry_at <= task.updated_at {
+                        resend_to_provider();
+                    }
+                }
+            }
+            JobEffect::Reassigned {
+                provider,
+                former_provider,
+                ..
+            } => {
+                // A later event of the same batch may have reassigned the task again.
+                let assigned = Task {
+                    provider: *provider,
+                    ..task.clone()
+                };
+                self.notify_reassigned(&assigned, *former_provider);
             }
             JobEffect::Reported(report) => {
                 if report.input_needed == Some(true) {
@@ -285,18 +336,7 @@ impl BatchListener for EffectPublisher {
                 descendant: None,
                 at,
             } => self.notify_answered(job, answer, *by, *at),
-            JobEffect::Ended(_, by)
-                if task.hiring.is_some()
-                    || job.record().is_some_and(|record| record.handoff.is_some()) =>
-            {
-                let announcer = self.announcer.clone();
-                let task = task.clone();
-                let by = *by;
-                muster_platform::spawn(async move {
-                    announcer.notify_ended_with_related(&task, by).await
-                });
-            }
-            JobEffect::Ended(_, by) => self.announcer.notify_ended(task, None, *by),
+            JobEffect::Ended(_, by) => self.announcer.notify_ended(task, *by),
             JobEffect::Settle if !job.has_just_ended() => {
                 if let Some(paid) = job.settlement.as_ref().and_then(LedgerEntry::payment) {
                     self.task_charged(task, paid);

@@ -14,7 +14,7 @@ use muster_protocol::tasks::record::links::TaskLinks;
 use muster_protocol::tasks::record::payment::{Payment, RequestHash};
 use muster_protocol::tasks::record::policy::DEADLINE_MS_MAX;
 use muster_protocol::tasks::record::prerequisite::Prerequisite;
-use muster_protocol::tasks::record::queue_record::{QueueAudience, QueueRecord};
+use muster_protocol::tasks::record::queue_record::{HandoffStage, QueueAudience, QueueRecord};
 use muster_protocol::tasks::record::{Task, TaskRequest, TaskView};
 
 use super::admission::TaskAdmission;
@@ -49,7 +49,7 @@ pub struct TaskFactory {
 }
 
 impl TaskFactory {
-    /// Checks a request, and builds its task. A task with `links` is always queued.
+    /// Checks a request, and builds its task.
     pub(crate) async fn build(
         &self,
         client: &Agent,
@@ -111,24 +111,17 @@ impl TaskFactory {
         };
 
         let now = self.context.environment.now();
-        let mut queue_record = QueueRecord::from_request(&request, client.owner, now)?;
+        let mut queue = QueueRecord::from_request(&request, client.owner, now)?;
+        if let Some(links) = links {
+            queue.links = links;
+        }
+
         let mut task = Task {
             payment,
+            queue,
             ..self.new_task(client, request, now)
         };
-
-        if let Some(links) = links {
-            queue_record
-                .get_or_insert_with(|| QueueRecord::for_named_provider(task.provider, now, None))
-                .links = links;
-        }
-
-        if let Some(mut queue_record) = queue_record {
-            queue_record.options.policy.may_run_unclaimed = provider
-                .as_ref()
-                .is_some_and(|provider| self.may_run_unclaimed(provider));
-            self.set_queue_record(&mut task, queue_record).await?;
-        }
+        self.admit_to_queue(&mut task, provider.as_ref()).await?;
 
         if let Some(provider) = &provider {
             self.admission.require_price(provider, &task)?;
@@ -169,7 +162,8 @@ impl TaskFactory {
         Ok(Some(Box::new(provider)))
     }
 
-    /// Builds the task for a handoff, without storing it. Its price is always held in escrow.
+    /// Builds the task for a handoff, without storing it. Its price is always held in escrow. The
+    /// caller must still pass the task to [`Self::admit_to_queue`].
     ///
     /// # Errors
     /// Fails if the price exceeds the client's maximum.
@@ -184,12 +178,13 @@ impl TaskFactory {
             .await?;
         request.provider_agent_id.ok_or(ErrorCode::Internal)?;
 
-        // The recipient accepts or declines a handoff explicitly, so the task must not be queued
-        // for the recipient's workers yet.
-        Ok(Task {
+        let mut task = Task {
             payment,
             ..self.new_task(client, request, self.context.environment.now())
-        })
+        };
+        // The recipient's workers may claim the task only after the recipient has accepted it.
+        task.queue.handoff = Some(HandoffStage::Offered);
+        Ok(task)
     }
 
     pub(crate) fn new_id(&self, now: Timestamp) -> TaskId {
@@ -199,10 +194,7 @@ impl TaskFactory {
     pub(crate) fn new_task(&self, client: &Agent, request: TaskRequest, now: Timestamp) -> Task {
         let mut task = request.into_task(self.new_id(now), client.id, client.owner, now);
         self.traces.begin(&mut task);
-        Task {
-            direct_deadline_at: self.default_deadline(now),
-            ..task
-        }
+        task
     }
 
     /// Returns the deadline of a task that names a provider and can start at `start`, or `None` if
@@ -215,7 +207,7 @@ impl TaskFactory {
     }
 
     /// Returns whether an agent is not known to ask for claims, as the libraries' workers do.
-    fn may_run_unclaimed(&self, provider: &Agent) -> bool {
+    pub(crate) fn may_run_unclaimed(&self, provider: &Agent) -> bool {
         provider.handlers.is_empty()
             && !self
                 .context
@@ -223,22 +215,17 @@ impl TaskFactory {
                 .has_subscribers(&pool_topic(provider.id))
     }
 
-    /// Turns a new direct task into a queued one.
-    pub(crate) async fn with_queue_record(&self, mut task: Task) -> Result<Task, Refusal> {
-        let provider = self.context.store.agent(task.provider).await?;
-        let mut record = QueueRecord::for_named_provider(provider.id, task.created_at, None);
-        record.options.policy.may_run_unclaimed = self.may_run_unclaimed(&provider);
-        self.set_queue_record(&mut task, record).await?;
-        Ok(task)
-    }
-
-    /// Checks the queue options that the client requested, and attaches them to the task.
-    pub(crate) async fn set_queue_record(
+    /// Checks a new task's audience, counts the task against its owner's quota, and completes its
+    /// record. `provider` is the agent that the task names, if any.
+    ///
+    /// Call this once for each task, after its tags and links are set, because the rules depend on
+    /// them.
+    pub(crate) async fn admit_to_queue(
         &self,
         task: &mut Task,
-        mut requested: Box<QueueRecord>,
+        provider: Option<&Agent>,
     ) -> Result<(), Refusal> {
-        if let QueueAudience::Team(team) = requested.options.audience {
+        if let QueueAudience::Team(team) = task.queue.options.audience {
             match self.context.store.team(team).await.map_err(Refusal::from) {
                 Ok(team) if team.has_member(task.client) => {}
                 Err(refusal) if refusal.code.retryable() => return Err(refusal),
@@ -254,15 +241,15 @@ impl TaskFactory {
 
         self.queues.quota.admit(position::quota_key(task)).await?;
 
-        let default_deadline = self.default_deadline(requested.available_at);
-        requested.options.policy.deadline_at =
-            requested.options.policy.deadline_at.or(default_deadline);
-        let may_run_unclaimed = requested.options.policy.may_run_unclaimed;
-        task.queue = Some(requested);
+        let default_deadline = self.default_deadline(task.queue.available_at);
+        let may_run_unclaimed = provider.is_some_and(|provider| self.may_run_unclaimed(provider));
+        let policy = &mut task.queue.options.policy;
+        policy.deadline_at = policy.deadline_at.or(default_deadline);
+        policy.may_run_unclaimed = may_run_unclaimed;
 
         if may_run_unclaimed {
             let rules = self.context.store.rulebook().await?;
-            if rules.needs_queue(task, task.created_at) {
+            if rules.limits_running(task, task.created_at) {
                 task.set_prerequisite(Prerequisite::Rules);
             }
         }

@@ -12,15 +12,14 @@
 
 use std::sync::Arc;
 
-use muster_protocol::agents::agent::{AgentStatus, check_not_self};
+use muster_protocol::agents::agent::{Agent, AgentStatus, check_not_self};
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, MessageId, TaskId};
 use muster_protocol::messages::handoff::{Handoff, HandoffRequest, HandoffResponse, HandoffState};
 use muster_protocol::messages::message::MessageVerdict;
-use muster_protocol::tasks::record::queue_record::HandoffStage;
 use muster_protocol::tasks::record::{Task, TaskOutcome, TaskStatus};
+use muster_store::StoreError;
 use muster_store::types::{ChildOrigin, MessageAcceptance, MessageToStore};
-use muster_store::{StoreError, if_found};
 
 use super::admission::TaskAdmission;
 use super::announcer::{TaskAnnouncer, publish_handoff, publish_message_status};
@@ -69,6 +68,7 @@ impl Handoffs {
     /// * The recipient is the sender, is inactive or lacks a required capability.
     /// * The payload refers to a task that is not the sender's, or copies the sender's open order.
     /// * The price exceeds the sender's maximum.
+    /// * The sender's owner has too many open tasks.
     pub(crate) async fn prepare(
         &self,
         new_message: &MessageToStore,
@@ -134,20 +134,14 @@ impl Handoffs {
             && !self.is_duplicate(new_message).await?
         {
             Box::pin(self.children.adopt(&sender, parent, &mut task)).await?;
-            if let Some(record) = &mut task.queue {
-                record.handoff = Some(HandoffStage::Offered);
-            }
         }
 
         // The deadline must not end an offer that the recipient may still answer.
-        let deadline_at = self.factory.default_deadline(message.expires_at);
-        task.direct_deadline_at = deadline_at;
-        if let Some(record) = &mut task.queue {
-            record.options.policy.deadline_at = deadline_at;
-        }
+        task.queue.options.policy.deadline_at = self.factory.default_deadline(message.expires_at);
 
-        // The price may have risen since the original of a duplicate was accepted.
-        if let Err(refusal) = self.admission.require_price(&recipient, &task)
+        // The price may have risen, or the quota filled, since the original of a duplicate was
+        // accepted.
+        if let Err(refusal) = self.admit(&recipient, &mut task).await
             && !self.is_duplicate(new_message).await?
         {
             return Err(refusal);
@@ -170,6 +164,11 @@ impl Handoffs {
             handoff.accept_for_handler(&mut task, limits);
         }
         Ok((task, handoff))
+    }
+
+    async fn admit(&self, recipient: &Agent, task: &mut Task) -> Result<(), Refusal> {
+        self.admission.require_price(recipient, task)?;
+        self.factory.admit_to_queue(task, Some(recipient)).await
     }
 
     /// Loads a task whose client or provider is the agent. Any other task is reported as not found.
@@ -246,6 +245,7 @@ impl Handoffs {
 
         if task.parent().is_none() {
             self.announcer.notify_created(task);
+            self.announcer.notify_queues(task, None);
         }
     }
 
@@ -311,17 +311,6 @@ impl Handoffs {
         handoff: &Handoff,
         acting_agent: Option<AgentId>,
     ) -> Result<(), Refusal> {
-        // If the task has been reassigned to another agent, it must not be cancelled. Check that
-        // here, because `finish` does not check the provider when it cancels a queued task.
-        let task = if_found(self.context.store.task_without_input(handoff.task).await)?;
-        if task.is_some_and(|task| task.provider != handoff.to) {
-            return Ok(self
-                .context
-                .store
-                .mark_handoff_cancelled(handoff.message)
-                .await?);
-        }
-
         let outcome = TaskOutcome::cancelled(handoff.reason.as_deref());
         match self
             .completion

@@ -124,9 +124,7 @@ impl Hirings {
             Box::pin(self.children.adopt(client, parent, &mut task)).await?;
         }
 
-        self.admission.require_price(&agent, &task)?;
-        self.admission.admit(&task).await?;
-        self.fail_if_provider_offline(&mut task, may_queue);
+        self.admit(&agent, &mut task, may_queue).await?;
         let hiring = Hiring {
             id,
             user: user.or(client.owner),
@@ -140,10 +138,8 @@ impl Hirings {
         };
 
         let mut submission = Submission::from(task);
-        let earlier = submission
-            .store_or_find_earlier(|submission| {
-                Box::pin(self.store_hiring(&hiring, submission.task))
-            })
+        let (earlier, position) = submission
+            .store_with(|submission| Box::pin(self.store_hiring(&hiring, submission.task)))
             .await?;
         let task = Arc::unwrap_or_clone(submission.task);
 
@@ -152,29 +148,34 @@ impl Hirings {
             return Ok((self.context.store.hiring(hiring).await?, existing_task));
         }
 
-        self.announcer.notify_submitted(&task, Some(&hiring));
+        self.announce(&hiring, &task, position);
         Ok((hiring, task))
     }
 
-    /// Stores a new hiring with its task. Returns the earlier task instead, if a request with the
-    /// same idempotency key has created one.
+    /// Stores a new hiring with its task. Returns the earlier task, if a request with the same
+    /// idempotency key has created one, and the new task's position in its lane, if that is known.
     async fn store_hiring(
         &self,
         hiring: &Hiring,
         task: Arc<Task>,
-    ) -> Result<Option<Task>, Refusal> {
+    ) -> Result<(Option<Task>, Option<i64>), Refusal> {
         if task.parent().is_some() {
             let origin = ChildOrigin::Hiring(hiring.clone());
-            return Box::pin(self.children.submit_adopted(Task::clone(&task), origin)).await;
+            let earlier =
+                Box::pin(self.children.submit_adopted(Task::clone(&task), origin)).await?;
+            return Ok((earlier, None));
         }
 
         let store = &self.context.store;
         let stored = store
             .create_task(Task::clone(&task), Some(hiring.clone()))
             .await;
-        self.submitter
-            .existing_task_on_conflict(&task, stored)
-            .await
+        let position = stored.as_ref().ok().copied().flatten();
+        let earlier = self
+            .submitter
+            .existing_task_on_conflict(&task, stored.map(|_| ()))
+            .await?;
+        Ok((earlier, position))
     }
 
     /// Retries a failed or cancelled hiring with a new task that has the same content.
@@ -204,19 +205,16 @@ impl Hirings {
         let now = self.context.environment.now();
         let mut task = Task {
             payment,
-            direct_deadline_at: self.factory.default_deadline(now),
             ..previous_task.retry(self.factory.new_id(now), now)
         };
-        self.admission.require_price(&agent, &task)?;
-        self.admission.admit(&task).await?;
-        self.fail_if_provider_offline(&mut task, may_queue);
+        self.admit(&agent, &mut task, may_queue).await?;
 
         let mut submission = Submission::from(task);
         let hiring = submission
             .store_with(|submission| self.store_retry(hiring.id, submission.task))
             .await?;
         let task = Arc::unwrap_or_clone(submission.task);
-        self.announcer.notify_submitted(&task, Some(&hiring));
+        self.announce(&hiring, &task, None);
         Ok((hiring, task))
     }
 
@@ -245,14 +243,32 @@ impl Hirings {
         }
     }
 
-    fn fail_if_provider_offline(&self, task: &mut Task, may_queue: bool) {
-        if !may_queue && !self.online.contains(task.provider) {
+    /// Checks the price and the quotas of a new task. If the agent is offline and the task may not
+    /// wait for it, marks the task as failed. Such a task never enters a queue.
+    async fn admit(&self, agent: &Agent, task: &mut Task, may_queue: bool) -> Result<(), Refusal> {
+        self.admission.require_price(agent, task)?;
+        let stays_open = may_queue || self.online.contains(agent.id);
+        if stays_open {
+            self.factory.admit_to_queue(task, Some(agent)).await?;
+        }
+        self.admission.admit(task).await?;
+
+        if !stays_open {
             task.status = TaskStatus::Failed;
             task.error = Some(Json::from_value(
                 &json!({ "type": FailureReason::AgentUnresponsive.as_str() }),
             ));
             task.ended_at = Some(task.created_at);
             task.payment = task.payment.refunded();
+        }
+        Ok(())
+    }
+
+    fn announce(&self, hiring: &Hiring, task: &Task, position: Option<i64>) {
+        self.announcer.notify_submitted(task, Some(hiring));
+        // A child is stored by a batch, which has already notified the queues.
+        if task.parent().is_none() && !task.status.is_final() {
+            self.announcer.notify_queues(task, position);
         }
     }
 

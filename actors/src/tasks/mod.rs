@@ -1,14 +1,17 @@
 //! The services for tasks. Each service has one responsibility, and holds references only to the
 //! services that it calls.
 //!
+//! Every task has an entry in a queue, and changes its status only through the dispatcher. A task
+//! that names its provider waits in that agent's own lane. The provider may claim it, or just begin
+//! to work, which claims it implicitly.
+//!
 //! `actors/src/node/task_services.rs` builds the services, from the lowest layer up.
 //!
 //! Terms used in this folder:
 //!
 //! * `NOBODY` is the placeholder provider of a task that no worker has claimed.
 //! * `external_client` is the name of the end user on whose behalf a task was submitted.
-//! * `task.queue` holds a task's queue options and state, and is `None` if the task was sent
-//!   straight to an agent.
+//! * `task.queue` is the task's *record*, which holds its queue options and state.
 //! * A request's `up_to` is a maximum price, as opposed to a fixed `price`. An *agreement* is the
 //!   result of a price negotiation between two agents.
 //! * A task has a *trigger* if the server created it to handle an incoming message, offer or vote.

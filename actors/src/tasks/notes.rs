@@ -75,11 +75,7 @@ impl TaskNotes {
 
     /// Wakes the task if it waits for a stored note, and sends the note to the other parties.
     pub(crate) async fn deliver(&self, task: &Task, note: &TaskMessage) -> Result<(), Refusal> {
-        let needs_input = task
-            .queue
-            .as_ref()
-            .is_some_and(|record| record.input_needed);
-        if needs_input && note.from_agent_id != Some(task.provider) {
+        if task.queue.input_needed && note.from_agent_id != Some(task.provider) {
             self.queues
                 .calls
                 .apply(task.id, WorkEvent::InputProvided)
@@ -89,7 +85,7 @@ impl TaskNotes {
         // A steering message (a correction from the client) must wake a waiting task. Send the
         // signal even if the task appears to be running, because it may have started to wait since
         // it was read.
-        if task.queue.is_some() && !task.status.is_final() && is_steering(task, note) {
+        if !task.status.is_final() && is_steering(task, note) {
             self.queues
                 .calls
                 .apply(task.id, WorkEvent::Signal(Signal::Steered))

@@ -27,6 +27,7 @@ use muster_protocol::tasks::notifications::{
     NotificationCursor, PayloadSubject, RecentTaskChange, TaskChangeKind, topic_for,
 };
 use muster_protocol::tasks::record::Task;
+use muster_protocol::wire::topic::event::HIRING_CREATED;
 use muster_store::StoreResult;
 use parking_lot::Mutex;
 use serde::Serialize;
@@ -105,6 +106,15 @@ impl TaskNotifications {
                         .publish_with(&topic_for(reader), event, payload);
                 }
             }
+        }
+    }
+
+    /// Tells only the hired agent about a hiring.
+    pub(crate) fn publish_hiring_to_agent(&self, task: &Task, hiring: &Hiring) {
+        let reader = CredentialOwner::Agent(hiring.agent);
+        if let Some(payload) = payload(reader, PayloadSubject::Hiring, task, Some(hiring)) {
+            let pubsub = &self.context.pubsub;
+            pubsub.publish(&topic_for(reader), HIRING_CREATED, payload);
         }
     }
 

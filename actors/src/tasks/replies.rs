@@ -28,7 +28,6 @@ use muster_protocol::tasks::record::questions::{
 };
 use muster_protocol::tasks::record::queue_record::SenderSettings;
 use muster_protocol::tasks::record::tool_lease::{ToolLease, ToolRun};
-use muster_protocol::tasks::record::waits::QUESTION_NOT_ASKED_MESSAGE;
 use muster_protocol::tasks::record::{Task, TaskMessage};
 use muster_store::StoreError;
 use muster_store::types::FilesToHold;
@@ -79,14 +78,6 @@ impl TaskReplies {
         )
         .await?;
         request.check(&self.context.limits)?;
-        if task.queue.is_none() {
-            return Err(Refusal::field(
-                ErrorCode::InvalidPayload,
-                "answers[0].question",
-                QUESTION_NOT_ASKED_MESSAGE,
-            ));
-        }
-
         if request.options.is_some() && !task.has_chat_input() {
             return Err(Refusal::field(
                 ErrorCode::InvalidPayload,
@@ -137,9 +128,8 @@ impl TaskReplies {
         })
     }
 
-    /// Asks that a device may run the client-side tools of a task, and returns the task's lease. A
-    /// task without a queue record has none. The caller must have checked that the device belongs
-    /// to the task's client.
+    /// Asks that a device may run the client-side tools of a task, and returns the task's lease. The
+    /// caller must have checked that the device belongs to the task's client.
     pub async fn lease_tools(
         &self,
         id: TaskId,
@@ -148,7 +138,7 @@ impl TaskReplies {
     ) -> Result<Option<Box<ToolLease>>, Refusal> {
         let event = JobEvent::LeaseTools(device.to_owned(), run);
         let task = into_task(self.queues.calls.apply(id, event).await?)?;
-        Ok(task.queue.and_then(|record| record.waits.tool_lease))
+        Ok(task.queue.waits.tool_lease)
     }
 
     /// Makes the task that asked each question hold the files that the answer mentions.
@@ -239,10 +229,7 @@ impl TaskReplies {
         // The loop below checks who owns the task that asked each question. Skip a question if it
         // is already answered, was asked by this task itself, or may be answered by any client.
         let skips_owner_check = |id: &str| {
-            let is_already_answered = task
-                .queue
-                .as_ref()
-                .is_some_and(|record| record.waits.answer_fingerprints.contains_key(id));
+            let is_already_answered = task.queue.waits.answer_fingerprints.contains_key(id);
             let mut open = task.open_questions().filter(|open| open.id == id);
             is_already_answered
                 || open
@@ -280,12 +267,9 @@ impl TaskReplies {
             respondent: requester.respondent(),
             forwarded_question_ids: Vec::new(),
         };
-        let Some(record) = &task.queue else {
-            return Ok(authority);
-        };
 
         let mut by_asking_task: HashMap<_, Vec<&str>> = HashMap::new();
-        for question in record.waits.text_questions() {
+        for question in task.queue.waits.text_questions() {
             if question.is_answerable_by(authority.respondent) && !authority.may_answer(question) {
                 by_asking_task
                     .entry(asking_task(&question.id))
@@ -335,17 +319,16 @@ impl TaskReplies {
             return Ok(note);
         }
 
-        let waits = task.queue.as_ref().map(|record| &record.waits);
         if let TaskRequester::EndUser(user) = requester {
             // A message that does not answer a question is a correction (steering message) for the
             // running handler. If the handler never reads it, the message starts a new turn with
             // the same capability or agent. The end user must therefore be allowed to use that
             // capability or agent.
-            let is_answer = waits.is_some_and(|waits| {
-                waits
-                    .text_questions()
-                    .any(|open| open.is_answerable_by(Respondent::Client))
-            });
+            let is_answer = task
+                .queue
+                .waits
+                .text_questions()
+                .any(|open| open.is_answerable_by(Respondent::Client));
             if !is_answer && !user.may_use_target_of(&task) {
                 return Err(Refusal::with_message(
                     ErrorCode::Forbidden,

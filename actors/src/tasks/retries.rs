@@ -17,7 +17,6 @@ use muster_protocol::tasks::record::budget::{BUDGET_SPENT, Budget};
 use muster_protocol::tasks::record::links::TaskLinks;
 use muster_protocol::tasks::record::payment::{Payment, RequestHash};
 use muster_protocol::tasks::record::prerequisite::Prerequisite;
-use muster_protocol::tasks::record::queue_record::QueueRecord;
 use muster_protocol::tasks::record::{
     NOBODY, Task, TaskReader, TaskStatus, error_type, underlying_error,
 };
@@ -113,10 +112,8 @@ impl TaskRetries {
         // one retry. The prefix must not change, because stored retries have this key.
         let key = hash(&[b"bulk retry", id.as_bytes()]);
         let has_records = newest.has_cleanups()
-            || newest
-                .queue
-                .as_ref()
-                .is_some_and(|record| record.replay.is_some() || record.links.has_children);
+            || newest.queue.replay.is_some()
+            || newest.queue.links.has_children;
         let is_work_hidden = has_records && !self.access.may_see_work(&newest, inspector).await?;
         Box::pin(self.create(client, newest, request, Some(key))).await.map_err(|mut refusal| {
             if is_work_hidden && refusal.field.as_deref() == Some("from") {
@@ -233,9 +230,7 @@ impl TaskRetries {
         request: &RetryRequest,
         key: Option<RequestHash>,
     ) -> Result<CreatedTask, Refusal> {
-        let record = original.queue.clone().unwrap_or_else(|| {
-            QueueRecord::for_named_provider(original.provider, original.created_at, None)
-        });
+        let record = &original.queue;
         Box::pin(self.checks.check_task(&original)).await?;
         let earlier = Box::pin(self.continuation.load(&original)).await?;
         if request.from.is_none() {
@@ -285,24 +280,24 @@ impl TaskRetries {
                 .map_or(NOBODY, |named_provider| named_provider.id),
             payment,
             hiring: None,
+            queue: record.for_retry(original.id, original.created_at, now),
             ..original.clone().retry(id, now)
         };
 
-        let mut record = record.for_retry(original.id, original.created_at, now);
         if parent.is_some() {
-            record.options.budget = record
-                .options
-                .budget
-                .take()
-                .or(self.renewed_budget(&original).await?);
+            let renewed_budget = self.renewed_budget(&original).await?;
+            let options = &mut task.queue.options;
+            options.budget = options.budget.take().or(renewed_budget);
         } else if original.parent().is_some() {
-            record.links = TaskLinks {
+            task.queue.links = TaskLinks {
                 has_chat_input: record.links.has_chat_input,
                 ..TaskLinks::default()
             };
         }
 
-        self.factory.set_queue_record(&mut task, record).await?;
+        self.factory
+            .admit_to_queue(&mut task, named_provider.as_ref())
+            .await?;
         if let Some(named_provider) = &named_provider {
             self.admission.require_price(named_provider, &task)?;
         }
@@ -427,11 +422,7 @@ impl TaskRetries {
         submission: Submission,
         original: &Task,
     ) -> Result<Task, Refusal> {
-        let links = original
-            .queue
-            .as_ref()
-            .map(|record| &record.links)
-            .ok_or(ErrorCode::Internal)?;
+        let links = &original.queue.links;
         let id = links.conversation.ok_or(ErrorCode::Internal)?;
         let conversation = self
             .context

@@ -28,9 +28,7 @@ impl RetryChecks {
     pub(super) async fn check_task(&self, original: &Task) -> Result<(), Refusal> {
         let reject =
             |message: String| Err(Refusal::with_message(ErrorCode::TaskNotActive, message));
-        let Some(record) = &original.queue else {
-            return Ok(());
-        };
+        let record = &original.queue;
 
         if record.is_erased {
             return reject(
@@ -96,11 +94,7 @@ impl RetryChecks {
 
         // The retry would become a top-level task. Reject it if the child belongs to a
         // conversation, because deleting the conversation would not erase the retry.
-        if child
-            .queue
-            .as_ref()
-            .is_some_and(|record| record.links.conversation.is_some())
-        {
+        if child.queue.links.conversation.is_some() {
             let message = "you cannot retry this child task, because it belongs to another owner's \
              conversation. Ask that owner to retry the turn";
             return Err(Refusal::with_message(ErrorCode::TaskNotActive, message));

@@ -56,12 +56,10 @@ impl StepQueries {
                 record.error = None;
             }
 
-            let waits = task.queue.as_ref().map(|queue| &queue.waits);
             let is_answered = record
                 .question
                 .as_ref()
-                .zip(waits)
-                .is_some_and(|(id, waits)| waits.is_answered(id));
+                .is_some_and(|id| task.queue.waits.is_answered(id));
             let answer = is_answered.then_some(EndedWait {
                 status: TaskStatus::Completed,
                 at: Some(task.updated_at),

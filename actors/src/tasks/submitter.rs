@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use muster_protocol::agents::agent::Agent;
-use muster_protocol::base::error_code::{ErrorCode, Refusal};
+use muster_protocol::base::error_code::Refusal;
 use muster_protocol::base::idempotency::hash;
 use muster_protocol::tasks::record::payment::RequestHash;
 use muster_protocol::tasks::record::{Task, TaskRequest};
@@ -106,7 +106,7 @@ impl Submitter {
         self.admission.admit(&submission.task).await?;
 
         let earlier = submission
-            .store_or_find_earlier(|submission| self.store_and_announce(submission))
+            .store_with(|submission| self.store_and_announce(submission))
             .await?;
         Ok(earlier.unwrap_or_else(|| Arc::unwrap_or_clone(submission.task)))
     }
@@ -120,24 +120,7 @@ impl Submitter {
             move || announcer.notify_created(&task)
         };
 
-        let stored = match task.queue {
-            Some(_) => self.submissions.submit(&submission, notify).await,
-            None => self
-                .context
-                .store
-                .create_task(Task::clone(task), None)
-                .await
-                .map(|()| notify()),
-        };
-
-        if let Err(StoreError::Refused(refusal)) = &stored
-            && refusal.code == ErrorCode::HeldByRule
-            && task.queue.is_none()
-        {
-            let queued_task = Box::pin(self.factory.with_queue_record(Task::clone(task))).await?;
-            return Box::pin(self.store_and_announce(queued_task.into())).await;
-        }
-
+        let stored = self.submissions.submit(&submission, notify).await;
         self.existing_task_on_conflict(task, stored).await
     }
 

@@ -106,10 +106,7 @@ impl TaskTraces {
                 id: task.id,
                 caller,
                 capability,
-                conversation: task
-                    .queue
-                    .as_ref()
-                    .and_then(|record| record.links.conversation),
+                conversation: task.queue.links.conversation,
                 status: task.status,
                 created_at: task.created_at,
                 ended_at: task.updated_at,

@@ -115,10 +115,7 @@ impl UsageService {
     pub(crate) async fn stop_for_price(&self, child: &Arc<Task>) -> Result<Option<i64>, Refusal> {
         // Only a budget in the child's own tree makes the parent wait. A cleanup must not be held up
         // by the budget of the task that registered it.
-        let is_ancestor = |task: &Task| {
-            let record = child.queue.as_ref();
-            record.is_some_and(|record| record.links.ancestors.contains(&task.id))
-        };
+        let is_ancestor = |task: &Task| child.queue.links.ancestors.contains(&task.id);
 
         match self.context.store.exceeded_budget(child.clone()).await? {
             // The budget is no longer exceeded, because it was raised or a payment was refunded.
@@ -221,10 +218,7 @@ impl UsageService {
 
     /// Returns a task's usage. The reader gets the usage by step only for its own side's steps.
     pub async fn task_usage(&self, task: &Task, reader: TaskReader) -> StoreResult<TaskUsage> {
-        let has_children = task
-            .queue
-            .as_ref()
-            .is_some_and(|record| record.links.has_children);
+        let has_children = task.queue.links.has_children;
         let usage = self
             .context
             .store

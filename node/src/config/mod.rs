@@ -73,7 +73,7 @@ pub struct Config {
     /// By default, files are saved in the store. These settings save files in an S3-compatible
     /// bucket instead.
     pub files: FilesConfig,
-    /// These settings control how workers claim queued tasks.
+    /// These settings control how workers claim tasks.
     pub queue: QueueSettings,
     /// These settings control how the streamed output of tasks is stored.
     pub stream: StreamSettings,

@@ -220,8 +220,8 @@ pub async fn start_conversation(
     let mut request = turn_request(message);
     request.capability = Some(capability.into());
     // `has_pool` means that workers are connected and take tasks from this capability's queue. In
-    // that case the task goes to the queue, and needs no specific agent. Otherwise the task is sent
-    // directly to the agent that was found above.
+    // that case the task goes to the queue, and needs no specific agent. Otherwise the task is
+    // addressed to the agent that was found above.
     request.provider_agent_id = (!has_pool).then_some(provider.id);
     let client = playground_agent(app, provider.owner).await?;
     let name = format!("playground-{}", hex(&app.core.environment.random::<6>()));

@@ -191,11 +191,7 @@ pub async fn answer(
         administrator.caller_on_behalf_of(tasks.queries.get_without_input(id).await?.client);
     let (task, _) = visible_task(app, &caller, id).await?;
     let view = task.view_for(TaskReader::administrator(administrator.user()));
-    let open = view
-        .questions
-        .into_iter()
-        .flatten()
-        .find(|open| open.id == question);
+    let open = view.questions.into_iter().find(|open| open.id == question);
     let open = open.ok_or_else(|| {
         Refusal::with_message(
             ErrorCode::AlreadyAnswered,

@@ -83,9 +83,6 @@ fn job_table(app: &App) -> Vec<PeriodicJob<App>> {
         // crashed.
         job!("declined handoffs", EveryMs(1_000), |app| app.core.handoffs.cancel_declined().await?)
             .skipping(skips_unless_first_node),
-        // Fails the tasks that bypass the queues, once their default deadline has passed.
-        job!("direct deadlines", EveryMs(1_000), |app| app.core.sweeper.expire_direct_tasks().await?)
-            .skipping(skips_unless_first_node),
         // Reports the open tasks whose agent has been absent for too long.
         job!("stalled tasks", PauseMs(stalls_ms), |app| app.core.stalls.check().await?),
         // Stores which task notifications each agent and user has received, so that a client that
@@ -157,7 +154,7 @@ fn job_table(app: &App) -> Vec<PeriodicJob<App>> {
         // The jobs with `during_drain` continue during shutdown, because the workers and hosted
         // agents that are still connected keep working.
         //
-        // This job offers queued tasks to workers, and handles the timeouts of those tasks.
+        // This job offers waiting tasks to workers, and handles the timeouts and deadlines of all tasks.
         job!("work queues", Continuous, |app| app.core.sweeper.run().await)
             .during_drain(has_connections),
         // Checks for claimed tasks whose worker has sent nothing within the inactivity timeout.

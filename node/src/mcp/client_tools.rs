@@ -312,7 +312,7 @@ async fn until_end_or_question(
         }
 
         let task = app.core.tasks.queries.get_without_input(task_id).await?;
-        if task.view().input_needed == Some(true) {
+        if task.view().input_needed {
             break;
         }
     }

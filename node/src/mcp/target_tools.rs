@@ -273,12 +273,7 @@ async fn call_target(
         // If the task is still running, return a task handle, which the client polls with
         // `tasks/get`. Do the same if the task failed because it ran out of attempts or time. A
         // tool result cannot express that kind of failure, but `tasks/get` can.
-        if output.ending().is_none()
-            || task
-                .queue
-                .as_ref()
-                .is_some_and(|record| record.is_dead_letter)
-        {
+        if output.ending().is_none() || task.queue.is_dead_letter {
             return task_handle_response(&task);
         }
     }

@@ -210,7 +210,7 @@ async fn has_new_answer(
     }
 
     let turn = joined.snapshot_task.as_ref();
-    let Some(previous_id) = turn.and_then(|turn| turn.queue.as_ref()?.links.previous) else {
+    let Some(previous_id) = turn.and_then(|turn| turn.queue.links.previous) else {
         return Ok(true);
     };
     let previous = join_turn(client, previous_id).await?;
@@ -270,7 +270,7 @@ async fn find_ignored_ids(
 
     // The client may be resending answers that the previous turn has accepted. If that turn cannot be
     // read, the run must still go on, because it may have answered other questions.
-    let Some(previous_id) = task.queue.as_ref().and_then(|record| record.links.previous) else {
+    let Some(previous_id) = task.queue.links.previous else {
         return ignored_ids;
     };
     let Ok(previous) = join_turn(client, previous_id).await else {

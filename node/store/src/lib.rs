@@ -56,7 +56,6 @@ use crate::sql::{ErasedTransaction, Execution, Transaction, TypedExecution, tran
 use crate::tables::accounts::caller_lookups::CallerLookups;
 use crate::tables::hosted::fence::InstanceFence;
 use crate::tables::rules::RuleCache;
-use crate::tables::tasks::writes::start_streaming_tasks;
 use crate::tables::{accounts, agents, deadlines};
 
 /// The timeout of a health check. It is shorter than the timeout of an ordinary store call.
@@ -99,8 +98,7 @@ impl Store {
         limits: &Limits,
         allow_readable: bool,
     ) -> StoreResult<Self> {
-        let database =
-            sqlite::SqliteDatabase::open(folder, limits, allow_readable, start_streaming_tasks)?;
+        let database = sqlite::SqliteDatabase::open(folder, limits, allow_readable)?;
         Ok(Self::new(
             sqlite::READERS,
             Backend::Embedded(database),
@@ -130,12 +128,7 @@ impl Store {
         settings: &postgres::PostgresSettings<'_>,
         limits: &Limits,
     ) -> StoreResult<Self> {
-        let database = Box::pin(postgres::PostgresDatabase::open(
-            settings,
-            limits,
-            start_streaming_tasks,
-        ))
-        .await?;
+        let database = Box::pin(postgres::PostgresDatabase::open(settings, limits)).await?;
         Ok(Self::new(
             database.call_connection_count(),
             Backend::Postgres(Box::new(database)),
@@ -224,25 +217,20 @@ impl Store {
 
     /// Runs a transaction and returns its result once it is durable.
     fn write<T>(&self, run: Transaction<T>) -> TypedExecution<'_, T> {
-        TypedExecution::new(self.database.write(None, run.statements))
+        TypedExecution::new(self.database.write(run.statements))
     }
 
-    /// Like `write`, but runs after all chunk appends that are already queued for the task.
-    fn write_after_appends<T>(&self, task: TaskId, run: Transaction<T>) -> TypedExecution<'_, T> {
-        TypedExecution::new(self.database.write(Some(task), run.statements))
-    }
-
-    /// Like [`Self::write_after_appends`], for a small change to a stream's row. On PostgreSQL,
-    /// concurrent calls are combined into one transaction.
+    /// Like `write`, for a small change to a stream's row. It runs after all chunk appends that are
+    /// already queued for the task. On PostgreSQL, concurrent calls are combined into one transaction.
     fn write_stream<T>(&self, task: TaskId, run: Transaction<T>) -> TypedExecution<'_, T> {
-        let Backend::Postgres(database) = &self.database else {
-            return self.write_after_appends(task, run);
-        };
         let statements = run.statements;
-        TypedExecution::new(Box::pin(async move {
-            database.appends.flush_task(task).await?;
-            database.shared_writes.call(Some(task), statements).await
-        }))
+        TypedExecution::new(match &self.database {
+            Backend::Embedded(database) => database.write(vec![task], statements),
+            Backend::Postgres(database) => Box::pin(async move {
+                database.appends.flush_task(task).await?;
+                database.shared_writes.call(Some(task), statements).await
+            }),
+        })
     }
 }
 
@@ -254,16 +242,10 @@ impl Backend {
         }
     }
 
-    fn write(&self, task_to_flush: Option<TaskId>, statements: ErasedTransaction) -> Execution<'_> {
-        match (self, task_to_flush) {
-            (Self::Embedded(database), _) => {
-                database.write(Vec::from_iter(task_to_flush), statements)
-            }
-            (Self::Postgres(database), None) => database.write(statements),
-            (Self::Postgres(database), Some(task)) => Box::pin(async move {
-                database.appends.flush_task(task).await?;
-                database.write(statements).await
-            }),
+    fn write(&self, statements: ErasedTransaction) -> Execution<'_> {
+        match self {
+            Self::Embedded(database) => database.write(Vec::new(), statements),
+            Self::Postgres(database) => database.write(statements),
         }
     }
 }

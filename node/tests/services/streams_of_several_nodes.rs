@@ -294,7 +294,7 @@ impl Fleet {
         let provider = add_agent(&self.store, n + 100, at).await;
         let task = TaskBuilder::new(TaskId::new(at, [n; 10]), client.id)
             .created_at(at)
-            .direct(provider.id);
+            .for_provider(provider.id);
         self.store.create_task(task.clone(), None).await.unwrap();
         (task, principal(&provider))
     }
@@ -367,7 +367,8 @@ async fn a_chunk_has_one_seq_wherever_it_is_emitted_and_read() {
     let ending = TaskOutcome::completed(Json::null());
     let provider = Some(task.provider);
     let done = core
-        .streams
+        .tasks
+        .completion
         .finish(task.id, ending.clone(), Some(task.provider), provider)
         .await
         .unwrap();
@@ -535,7 +536,8 @@ async fn readers_elsewhere_are_told_of_the_end_behind_the_last_chunk_however_lat
     }
 
     let ending = TaskOutcome::completed(Json::from_value("done"));
-    core.streams
+    core.tasks
+        .completion
         .finish(task.id, ending.clone(), Some(task.provider), None)
         .await
         .unwrap();
@@ -590,7 +592,8 @@ async fn readers_hear_the_end_of_a_task_that_was_created_by_a_clock_that_is_ahea
             _ => (TaskOutcome::completed(Json::null()), Some(task.provider)),
         };
         let ended = core(n + 1)
-            .streams
+            .tasks
+            .completion
             .finish(task.id, ending, by, by)
             .await
             .unwrap();

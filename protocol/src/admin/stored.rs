@@ -178,7 +178,7 @@ pub struct FailureRow {
     pub created_at: Timestamp,
 }
 
-/// The queued tasks of one capability.
+/// The open tasks of one capability.
 #[derive(Clone, Debug, Default, Serialize, ToSchema)]
 pub struct QueueRow {
     pub capability: String,

@@ -1,4 +1,4 @@
-//! Explains why no connected worker may claim a queued task.
+//! Explains why no connected worker may claim a task.
 //!
 //! The explanation depends on who is connected at the moment. It is therefore computed when somebody
 //! reads the task, and is never stored. If some worker might claim the task, or the facts are
@@ -10,6 +10,7 @@
 use super::live::WorkerPoolRow;
 use crate::base::time::Timestamp;
 use crate::queues::matching::{CandidateAgent, WorkFilter, meets_min_price};
+use crate::tasks::record::claim_kind::ClaimKind;
 use crate::tasks::record::queue_record::QueueRecord;
 use crate::tasks::record::warnings::WarningView;
 use crate::tasks::record::{Task, TaskStatus};
@@ -17,7 +18,7 @@ use crate::tasks::steps::versions::ReplaySupport;
 
 /// Most tasks are claimed sooner than this, so reading them needs no explanation.
 const USUAL_WAIT_MS: i64 = 1_000;
-/// The provider of a direct task may work without a connection, so its absence is reported later.
+/// A provider that asks for no claims may work without a connection, so its absence is reported later.
 const USUAL_OFFLINE_WAIT_MS: i64 = 30_000;
 
 /// What is known about an online agent's workers for one capability.
@@ -61,26 +62,27 @@ pub enum ClaimObstacle {
 /// Returns the queue record of a task that has been free to claim for longer than is usual.
 #[must_use]
 pub fn record_if_overdue(task: &Task, now: Timestamp) -> Option<&QueueRecord> {
-    let record = task.queue.as_deref()?;
+    let record: &QueueRecord = &task.queue;
     let is_overdue = task.status == TaskStatus::Pending
         && !task.is_blocked()
         && now.ms_since(record.available_at) >= USUAL_WAIT_MS;
     is_overdue.then_some(record)
 }
 
-/// Returns whether a direct task, which bypasses the queues, has waited for its provider for longer
-/// than is usual.
+/// Returns whether a task has waited longer than is usual for a provider that may begin it without
+/// asking for a claim.
 #[must_use]
-pub fn is_overdue_direct_task(task: &Task, now: Timestamp) -> bool {
-    task.queue.is_none()
-        && task.status == TaskStatus::Pending
-        && now.ms_since(task.created_at) >= USUAL_WAIT_MS
+pub fn is_overdue_for_provider(task: &Task, now: Timestamp) -> bool {
+    task.claim_kind() == ClaimKind::NotBegun
+        && task.queue.options.policy.may_run_unclaimed
+        && record_if_overdue(task, now).is_some()
 }
 
-/// Returns whether an overdue direct task has waited long enough to report an offline provider.
+/// Returns whether a task that is overdue for its provider has waited long enough to report that the
+/// provider is offline.
 #[must_use]
 pub fn may_report_offline_provider(task: &Task, now: Timestamp) -> bool {
-    now.ms_since(task.created_at) >= USUAL_OFFLINE_WAIT_MS
+    now.ms_since(task.queue.available_at) >= USUAL_OFFLINE_WAIT_MS
 }
 
 /// Rewords the warning of a cleanup that no worker claims, for a task that waits for that cleanup.
@@ -134,7 +136,7 @@ fn agent_obstacle(
     }
 
     // This filter accepts the task, so only the agent itself can be unsuitable.
-    let version = task.queue.as_ref()?.version();
+    let version = task.queue.version();
     let filter = WorkFilter {
         records: Some(ReplaySupport {
             version,
@@ -257,5 +259,51 @@ impl ClaimObstacle {
             remedy: remedy.to_owned(),
             at: waiting_since,
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::base::ids::{AgentId, TaskId};
+    use crate::tasks::fixture::TaskBuilder;
+
+    fn at(ms: i64) -> Timestamp {
+        Timestamp::from_unix_ms(ms)
+    }
+
+    fn task_for_plain_provider() -> Task {
+        let mut task = TaskBuilder::new(TaskId::from_bytes([1; 16]), AgentId::from_bytes([2; 16]))
+            .created_at(at(0))
+            .for_provider(AgentId::from_bytes([3; 16]));
+        task.queue.options.policy.may_run_unclaimed = true;
+        task
+    }
+
+    #[test]
+    fn the_wait_for_a_provider_begins_when_the_task_becomes_available() {
+        let mut task = task_for_plain_provider();
+        task.queue.available_at = at(60_000);
+
+        assert!(!is_overdue_for_provider(&task, at(60_999)));
+        assert!(is_overdue_for_provider(&task, at(61_000)));
+        assert!(!may_report_offline_provider(&task, at(89_999)));
+        assert!(may_report_offline_provider(&task, at(90_000)));
+    }
+
+    #[test]
+    fn a_task_is_overdue_for_its_provider_only_if_the_provider_could_simply_begin_it() {
+        let is_overdue_after = |change: fn(&mut QueueRecord)| {
+            let mut task = task_for_plain_provider();
+            change(&mut task.queue);
+            is_overdue_for_provider(&task, at(USUAL_WAIT_MS))
+        };
+
+        assert!(is_overdue_after(|_| {}));
+        assert!(!is_overdue_after(|record| record.attempt = 1));
+        assert!(!is_overdue_after(|record| record.waits.is_blocked = true));
+        assert!(!is_overdue_after(|record| {
+            record.options.policy.may_run_unclaimed = false;
+        }));
     }
 }

@@ -1,13 +1,12 @@
 //! The messages that nodes exchange about a task's output stream. Only one node, the stream's
 //! *owner*, writes the stream. Any other node that has readers or writers of the stream is a
-//! *follower*. A follower forwards its clients' requests to the owner, and receives the new chunks
-//! from it.
+//! *follower*. A follower forwards its producer's chunks to the owner as *requests*, and receives the
+//! stored chunks from it.
 //!
 //! A follower may try to follow a stream several times. It numbers these attempts, so that it can
 //! recognise late messages from an earlier one. Requests are numbered too, and a response carries
 //! the number of its request. If the owner changes, the follower resends its unanswered requests to
-//! the new owner, in order. Resending is safe because all requests are idempotent: chunks have
-//! idempotency keys, and the other requests check the task's current state.
+//! the new owner, in order. Resending is safe because every forwarded chunk has an idempotency key.
 //!
 //! A chunk's *seq* is its sequence number. The *producer* is the worker that writes the chunks.
 
@@ -20,7 +19,7 @@ use crate::base::json::{Json, as_bytes};
 use crate::base::time::Timestamp;
 use crate::streams::chunk::{Chunk, ChunkClaim, ChunkKind, ChunkPart, NewChunk};
 use crate::streams::piece::{TextPiece, UnpairedSurrogates};
-use crate::tasks::record::{TaskOutcome, TaskStatus};
+use crate::tasks::record::TaskStatus;
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct StreamMessage {
@@ -53,9 +52,6 @@ pub enum StreamPeerMessage {
     Request {
         /// Matches the response to the request.
         number: u64,
-        /// Whether the request was sent before, to this owner or another, and may already have
-        /// taken effect.
-        again: bool,
         request: StreamRequest,
     },
     /// To a follower: confirms a `Follow` request, and reports the stream's current position. The
@@ -108,23 +104,12 @@ pub enum StreamPeerMessage {
     Moved { producer_node: SmolStr, epoch: u64 },
 }
 
-/// A request that a follower forwards to the owner.
+/// A follower's request that the owner appends a chunk.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub enum StreamRequest {
-    /// Appends a chunk.
-    Emit { by: AgentId, chunk: WireNewChunk },
-    /// Ends the task.
-    Finish {
-        status: TaskStatus,
-        #[serde(with = "as_bytes")]
-        document: Json,
-        /// The agent that ends the task, if an agent does.
-        by: Option<AgentId>,
-        /// If set, the task is ended only if this agent is its provider.
-        provider: Option<AgentId>,
-    },
-    /// Assigns the task to another provider.
-    Reassign { provider: AgentId, by: AgentId },
+pub struct StreamRequest {
+    /// The agent that has sent the chunk.
+    pub by: AgentId,
+    pub chunk: WireNewChunk,
 }
 
 /// The result of a [`StreamRequest`].
@@ -132,8 +117,6 @@ pub enum StreamRequest {
 pub enum StreamResponse {
     /// The chunk is acknowledged with this seq.
     Seq(u64),
-    /// The updated task is in the store.
-    Done,
     Refused(WireRefusal),
 }
 
@@ -321,19 +304,6 @@ impl From<WireRefusal> for Refusal {
     }
 }
 
-impl StreamRequest {
-    /// Builds the [`StreamRequest::Finish`] that ends a task with this outcome.
-    #[must_use]
-    pub fn finish(outcome: &TaskOutcome, by: Option<AgentId>, provider: Option<AgentId>) -> Self {
-        Self::Finish {
-            status: outcome.status,
-            document: outcome.document.clone(),
-            by,
-            provider,
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -349,6 +319,7 @@ mod tests {
             idempotency_key: Some("k".into()),
         };
 
+        let refusal = Refusal::new(ErrorCode::Unauthorized);
         let task = TaskId::from_bytes([7; 16]);
         for what in [
             StreamPeerMessage::Follow {
@@ -361,13 +332,15 @@ mod tests {
             },
             StreamPeerMessage::Responses(vec![
                 (1, StreamResponse::Seq(4)),
-                (2, StreamResponse::Done),
+                (2, StreamResponse::Refused(WireRefusal::from(&refusal))),
             ]),
             StreamPeerMessage::Release,
             StreamPeerMessage::Request {
                 number: 9,
-                again: true,
-                request: StreamRequest::finish(&TaskOutcome::cancelled(Some("why")), None, None),
+                request: StreamRequest {
+                    by: AgentId::from_bytes([1; 16]),
+                    chunk: WireNewChunk::new(NewChunk::empty(), || "k".into()),
+                },
             },
         ] {
             let message = NodeMessage::Stream(StreamMessage {

@@ -319,10 +319,7 @@ impl EndUser {
 
     #[must_use]
     pub fn may_use_target_of(&self, task: &Task) -> bool {
-        let has_named_provider = task
-            .queue
-            .as_ref()
-            .is_none_or(|record| record.options.policy.has_named_provider);
+        let has_named_provider = task.queue.options.policy.has_named_provider;
         self.may_use_target(None, &task.capability)
             || has_named_provider && self.may_use_target(Some(task.provider), &task.capability)
     }

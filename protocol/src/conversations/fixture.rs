@@ -46,7 +46,7 @@ pub const fn id(number: u8) -> TaskId {
     TaskId::from_bytes([number; 16])
 }
 
-/// Builds a queued task whose input is the message `hi`.
+/// Builds a task without a named provider, whose input is the message `hi`.
 pub fn task(number: u8) -> Task {
     let task = TaskBuilder::new(id(number), CLIENT)
         .owned_by(Some(UserId::from_bytes([2; 16])))

@@ -60,7 +60,7 @@ pub fn new_turn(
     conversation: &Conversation,
     now: Timestamp,
 ) -> Option<NewTurn> {
-    let ended_record = ended_turn.queue.as_deref()?;
+    let ended_record = &ended_turn.queue;
     let mut record = ended_record.for_retry(ended_turn.id, ended_turn.created_at, now);
     record.retry_of = None;
     record.is_instruction = true;
@@ -84,7 +84,7 @@ pub fn new_turn(
         provider,
         input: Json::from_value(&TurnInput::from_text(INSTRUCTION.into())),
         input_omitted: false,
-        queue: Some(record),
+        queue: record,
         ..ended_turn.retry(id, now)
     };
 

@@ -323,10 +323,8 @@ impl TurnRequest {
 
         // An answer can replace a turn's options, and an edit can inherit some.
         let keeps_sent_options = self.previous_task_id.is_none()
-            && earlier
-                .queue
-                .as_ref()
-                .is_some_and(|record| record.waits.server_part_count == 0 && !record.is_erased);
+            && earlier.server_part_count() == 0
+            && !earlier.queue.is_erased;
         let has_other_options = keeps_sent_options
             && self.options.as_ref().is_some_and(|options| {
                 let earlier_options = TurnInput::from_task(earlier).options;

@@ -33,10 +33,7 @@ use crate::tasks::record::{NOBODY, Task, TaskMessage, TaskStatus};
 /// and did not answer a question.
 #[must_use]
 pub fn is_steering(task: &Task, message: &TaskMessage) -> bool {
-    let is_answer = task
-        .queue
-        .as_ref()
-        .is_some_and(|record| record.waits.answering_messages.contains(&message.id));
+    let is_answer = task.queue.waits.answering_messages.contains(&message.id);
     let is_from_client = message
         .from_agent_id
         .map_or(message.from_user_id == task.client_owner, |agent| {
@@ -74,7 +71,7 @@ pub fn append_unread_messages(output: &mut PartFolder, task: &Task, messages: &[
 /// workers may read messages without marking them in their output.
 #[must_use]
 pub fn has_reported_unread_message(task: &Task) -> bool {
-    let mut warnings = task.queue.iter().flat_map(|record| &record.warnings);
+    let mut warnings = task.queue.warnings.iter();
     warnings.any(|warning| warning.code() == "message_unread")
 }
 
@@ -148,7 +145,7 @@ impl SteeredTurn {
             provider,
             payment,
             input: Json::from_value(&input),
-            queue: Some(record),
+            queue: record,
             ..old.retry(id, now)
         };
 

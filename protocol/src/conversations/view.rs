@@ -125,7 +125,7 @@ impl TurnView {
         Self {
             id: task.id,
             conversation_id: task.conversation_if_turn(),
-            previous_task_id: task.queue.as_ref().and_then(|record| record.links.previous),
+            previous_task_id: task.queue.links.previous,
             siblings,
             status: task.status,
             error: task.error.clone(),

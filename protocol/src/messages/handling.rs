@@ -98,9 +98,8 @@ pub fn task_for_message(
     } else if has_returned(message) {
         task.set_key_seed(TaskId::from_bytes(*message.id.as_bytes()));
     }
-    if let Some(record) = &mut task.queue {
-        record.links.purchase_max = record.links.purchase_max.or(origin.purchase_max);
-    }
+    let links = &mut task.queue.links;
+    links.purchase_max = links.purchase_max.or(origin.purchase_max);
     Some(task)
 }
 
@@ -113,7 +112,7 @@ pub fn returned_message(task: &Task) -> Option<MessageId> {
         reason: String,
     }
 
-    let record = task.queue.as_ref()?;
+    let record = &task.queue;
     let trigger = record.trigger?;
     if task.status != TaskStatus::Cancelled || task.ended_at? >= trigger.expires_at {
         return None;
@@ -132,7 +131,7 @@ pub fn returned_message(task: &Task) -> Option<MessageId> {
 /// after the message expired, or if the message returns to the mailbox.
 #[must_use]
 pub fn verdict_from_task(task: &Task) -> Option<(MessageId, MessageVerdict)> {
-    let record = task.queue.as_ref()?;
+    let record = &task.queue;
     let ended_at = task.ended_at?;
     let message_id = record
         .trigger

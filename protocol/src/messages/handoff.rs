@@ -176,9 +176,7 @@ impl Handoff {
             context_omitted,
         }));
 
-        if let Some(record) = &mut task.queue {
-            record.handoff = Some(HandoffStage::Accepted);
-        }
+        task.queue.handoff = Some(HandoffStage::Accepted);
         self.accepted_at = Some(self.created_at);
     }
 
@@ -452,7 +450,7 @@ mod tests {
             max_price: Amount::parse("1").ok(),
             ..TaskBuilder::new(TaskId::new(at(1), [7; 10]), agent(1))
                 .created_at(at(1))
-                .direct(provider)
+                .for_provider(provider)
         }
     }
 

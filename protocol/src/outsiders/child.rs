@@ -30,7 +30,6 @@ pub fn outline_of_child(child: Task) -> Task {
         updated_at,
         ended_at,
         progress,
-        direct_deadline_at: _,
         queue,
     } = child;
 
@@ -56,7 +55,6 @@ pub fn outline_of_child(child: Task) -> Task {
         updated_at,
         ended_at,
         progress,
-        direct_deadline_at: None,
         queue,
     }
 }

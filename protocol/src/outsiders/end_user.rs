@@ -41,7 +41,6 @@ pub fn task_for_end_user(task: Task) -> Task {
         updated_at,
         ended_at,
         progress,
-        direct_deadline_at: _,
         queue,
     } = task;
 
@@ -67,8 +66,7 @@ pub fn task_for_end_user(task: Task) -> Task {
         updated_at,
         ended_at,
         progress,
-        direct_deadline_at: None,
-        queue: queue.map(|record| shown_record(*record)),
+        queue: shown_record(*queue),
     }
 }
 
@@ -133,10 +131,7 @@ fn shown_record(record: QueueRecord) -> Box<QueueRecord> {
 /// Returns those messages about a task that its end user may read.
 #[must_use]
 pub fn messages_for_end_user(task: &Task, messages: Vec<TaskMessage>) -> Vec<TaskMessage> {
-    let staff_answers = task
-        .queue
-        .as_ref()
-        .map(|record| &record.waits.staff_answers);
+    let staff_answers = &task.queue.waits.staff_answers;
 
     let mut shown = Vec::new();
     for message in messages {
@@ -148,7 +143,7 @@ pub fn messages_for_end_user(task: &Task, messages: Vec<TaskMessage>) -> Vec<Tas
             inserted_at,
             unread,
         } = message;
-        if staff_answers.is_some_and(|answers| answers.contains(&id)) {
+        if staff_answers.contains(&id) {
             continue;
         }
 

@@ -99,7 +99,7 @@ pub fn failed() -> TaskOutcome {
     ))
 }
 
-/// Builds a queued task for the capability `code`, with these questions open.
+/// Builds a task for the capability `code`, with these questions open.
 pub fn task_asking(questions: Value) -> Task {
     let task = TaskBuilder::new(TASK, AgentId::from_bytes([1; 16]))
         .owned_by(Some(UserId::from_bytes([2; 16])))

@@ -163,10 +163,10 @@ impl ToolCallArguments {
     /// Fails if the text could be meant for another of the task's questions than `open_id`, for
     /// example because the client has resent an earlier answer.
     pub fn check_names_question(&self, task: &Task, open_id: &str) -> Result<(), Refusal> {
+        let waits = &task.queue.waits;
         let has_asked_several = task.open_questions().count() > 1
-            || task.queue.as_ref().is_some_and(|record| {
-                record.waits.has_stored_answers || !record.waits.answer_fingerprints.is_empty()
-            });
+            || waits.has_stored_answers
+            || !waits.answer_fingerprints.is_empty();
         if self.text.is_none() || self.question_id.is_some() || !has_asked_several {
             return Ok(());
         }
@@ -493,12 +493,7 @@ pub fn task_state(
         // A task that ran out of attempts or passed its deadline is called a dead letter. Only such
         // a task is reported as `failed`. Any other failed task is reported as `completed`, with
         // `isError` in its tool result.
-        Some(ending)
-            if task
-                .queue
-                .as_ref()
-                .is_some_and(|record| record.is_dead_letter) =>
-        {
+        Some(ending) if task.queue.is_dead_letter => {
             let (kind, message) = error_type_and_message(ending);
             let error = object! { "code": INTERNAL_ERROR, "message": message, "data": object! { "reason": kind } };
             object! { "status": "failed", "statusMessage": message, "error": error }

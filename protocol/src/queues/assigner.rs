@@ -32,14 +32,14 @@ use crate::rules::admission::{RuleAdmission, RuleChanges};
 use crate::rules::rulebook::Rulebook;
 use crate::tasks::events::inbox::EventInbox;
 use crate::tasks::lifecycle::era::DoubtfulFailover;
-use crate::tasks::lifecycle::event::{JobEvent, Signal, WorkerAction, WorkerIdentity};
+use crate::tasks::lifecycle::event::{JobEvent, WorkerIdentity};
 use crate::tasks::lifecycle::job::Job;
 use crate::tasks::lifecycle::state::JobPhase;
 use crate::tasks::lifecycle::suspects::WorkerLoad;
 use crate::tasks::position::LaneCursor;
+use crate::tasks::record::Task;
 use crate::tasks::record::payment::RequestHash;
 use crate::tasks::record::queue_record::{HandoffStage, Lane};
-use crate::tasks::record::{Task, TaskAction, TaskStatus};
 use crate::tasks::triggered::restart_error;
 
 /// The maximum total input size of the tasks that one batch assigns from one lane. The size matters
@@ -224,7 +224,6 @@ impl<'a> Assigner<'a> {
                     batch,
                     &mut self.result,
                 );
-                self.jobs.retain(|_, job| !job.is_direct());
                 return None;
             }
         }
@@ -250,18 +249,6 @@ impl<'a> Assigner<'a> {
             .is_some_and(|failover| failover.era > self.batch.events_era);
         if has_failed_over && event.relies_on_stored_chunks() {
             return Err(ErrorCode::StoreUnavailable.into());
-        }
-
-        let job = self.jobs.get_mut(&task_id).ok_or(ErrorCode::NotFound)?;
-        if job.is_direct()
-            && let Some(task) = job.task()
-        {
-            // A signal for a queued task that has ended is ignored too.
-            if task.status.is_final() && matches!(event, JobEvent::Signal(Signal::Warn(_))) {
-                return Ok(job.state.attempt);
-            }
-            check_direct_event(task, event)?;
-            job.enqueue();
         }
 
         if let JobEvent::Claim(worker, _) = event {
@@ -390,10 +377,10 @@ impl<'a> Assigner<'a> {
             || job.state.due_at().is_some_and(|at| at <= batch.now);
 
         // A task can be addressed to one agent. If none of that agent's workers is waiting for
-        // tasks here, the task bypasses the queue and is sent straight to the agent. So do not
-        // assign it, and do not let a rule delay it.
-        let bypasses_queue = job.state.policy.has_named_provider && rotation.workers.is_empty();
-        if !bypasses_queue {
+        // tasks here, the agent is only notified of the task. So do not assign it, and do not let a
+        // rule delay it.
+        let is_only_announced = job.state.policy.has_named_provider && rotation.workers.is_empty();
+        if !is_only_announced {
             self.note_named_seller(job);
         }
         // A held task that no worker matches must not move in and out of a rule's wait lane.
@@ -403,7 +390,7 @@ impl<'a> Assigner<'a> {
         if job.state.phase != JobPhase::Queued
             || is_overdue
             || stays_held
-            || bypasses_queue
+            || is_only_announced
             || self.move_to_wait_lane_if_limited(job)
         {
             return None;
@@ -602,31 +589,6 @@ impl<'a> Assigner<'a> {
         *limit = self.rows_to_read(scan, rotation);
     }
 
-    /// Returns whether the store should now read an agent's direct tasks, which are the tasks that
-    /// have no queue entry. They are read after a scan reaches the end of that agent's own lane
-    /// (queue).
-    #[must_use]
-    pub fn needs_direct_tasks(&self, cursor: &ScanCursor<'_>) -> bool {
-        cursor.result.reached_end
-            && self
-                .candidates
-                .contains_key(&AgentId::from_bytes(cursor.scan.lane))
-    }
-
-    /// Turns an agent's direct tasks into queued tasks, and assigns them to the agent's workers.
-    pub fn assign_direct(&mut self, cursor: &mut ScanCursor<'_>, jobs: Vec<Job>) {
-        cursor.result.reached_end = jobs.len() < cursor.limit;
-        for mut job in jobs {
-            if !self.jobs.contains_key(&job.id) && !cursor.rotation.has_reached_byte_limit() {
-                job.enqueue();
-                self.assign(&mut job, &mut cursor.rotation);
-                self.jobs.insert(job.id, job);
-            }
-        }
-
-        cursor.result.reached_end &= !cursor.rotation.has_reached_byte_limit();
-    }
-
     /// Requests a later scan of the lane, starting at this position.
     pub fn scan_again(&mut self, lane: Lane, position: i64) {
         self.result.lowest_queued_positions.insert(lane, position);
@@ -819,37 +781,4 @@ fn in_fair_order(mut jobs: Vec<Job>) -> Vec<Job> {
     }
 
     by_position.into_values().collect()
-}
-
-/// Checks that an event may be applied to a direct task, which is a task without a queue entry.
-/// Applying any event would give the task a queue entry. This function therefore allows only the
-/// events for which the task needs a queue entry. If the event comes from a worker, the task must
-/// be addressed to that worker's agent.
-fn check_direct_event(task: &Task, event: &JobEvent) -> Result<(), Refusal> {
-    match event {
-        JobEvent::Claim(worker, _) if worker.agent == task.provider => {
-            if task.status == TaskStatus::Pending {
-                Ok(())
-            } else {
-                Err(ErrorCode::TaskTaken.into())
-            }
-        }
-        JobEvent::WorkerCall(WorkerIdentity { agent, .. }, _, WorkerAction::Wait(_))
-        | JobEvent::AddChild { by: agent, .. }
-            if *agent == task.provider =>
-        {
-            task.status.after(TaskAction::Emit).map(drop)
-        }
-        JobEvent::Payment(action) => task.check_payment_action(action).map(drop),
-        JobEvent::CommitLost(loss) if loss.is_overtaken_by(task.status) => Ok(()),
-        JobEvent::Signal(Signal::AskToRaiseRule(_) | Signal::Warn(_))
-        | JobEvent::Tick
-        | JobEvent::Restored { .. }
-        | JobEvent::CommitLost(_) => task.status.after(TaskAction::Emit).map(drop),
-        JobEvent::WorkerCall(worker, ..) if worker.agent == task.provider => {
-            let message = "this task has no claim to renew or release, because the task did not come from a queue";
-            Err(Refusal::field(ErrorCode::ClaimRequired, "task_id", message))
-        }
-        _ => Err(ErrorCode::NotFound.into()),
-    }
 }

@@ -27,11 +27,13 @@ pub fn batch_for_firings(firings: &[&ScheduleFiring], batch: &Batch) -> Batch {
 
     for start in firings.iter().filter_map(|firing| firing.start.as_ref()) {
         if let Some(task_id) = start.interrupted_task {
-            let cancellation =
-                TaskOutcome::cancelled(Some("a newer run of the schedule replaced this task"));
-            new_batch
-                .events
-                .push((task_id, JobEvent::End(cancellation, None)));
+            let reason = "a newer run of the schedule replaced this task";
+            let cancellation = JobEvent::End {
+                outcome: TaskOutcome::cancelled(Some(reason)),
+                by: None,
+                provider: None,
+            };
+            new_batch.events.push((task_id, cancellation));
         }
         match &start.work {
             ScheduledWork::Task(job) => new_batch.new_jobs.push(Job::clone(job)),

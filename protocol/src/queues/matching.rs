@@ -82,8 +82,7 @@ impl WorkFilter {
     /// Returns whether the worker can replay the step records that the task already has, if any.
     #[must_use]
     pub fn may_continue(&self, task: &Task) -> bool {
-        let recorded = task.queue.as_ref().and_then(|record| record.replay);
-        recorded.is_none_or(|recorded| {
+        task.queue.replay.is_none_or(|recorded| {
             self.records
                 .as_ref()
                 .is_some_and(|reader| reader.may_continue(recorded))
@@ -196,10 +195,7 @@ impl CandidateAgent {
     /// Whether the agent is eligible for a task and its filter matches.
     #[must_use]
     pub fn may_claim(&self, task: &Task, filter: &WorkFilter, is_ledger_required: bool) -> bool {
-        let Some(options) = task.queue.as_ref().map(|record| &record.options) else {
-            return false;
-        };
-
+        let options = &task.queue.options;
         let agent = &self.agent;
         if !filter.may_continue(task) {
             return false;
@@ -224,10 +220,7 @@ impl CandidateAgent {
 
         // If the agent began this task and then raised its price, the agent may still continue the
         // task at the old price.
-        let has_begun_at_old_price = task
-            .queue
-            .as_ref()
-            .is_some_and(|record| record.recent_workers.contains(&agent.id));
+        let has_begun_at_old_price = task.queue.recent_workers.contains(&agent.id);
 
         let client = Viewer {
             agent: Some(task.client),
@@ -277,13 +270,13 @@ impl CandidateAgent {
 #[must_use]
 pub fn meets_min_price(task: &Task, agent: &Agent, min_price: Amount) -> bool {
     let is_own = agent.shares_owner_with(task.client, task.client_owner);
-    let is_exempt = task.queue.as_ref().is_some_and(|record| {
-        if record.options.policy.has_named_provider {
-            return is_own || record.attempt > 0;
-        }
+    let record = &task.queue;
+    let is_exempt = if record.options.policy.has_named_provider {
+        is_own || record.attempt > 0
+    } else {
         let is_parked = record.replay.is_some() && record.recent_workers.contains(&agent.id);
         is_parked && !is_own && task.payment.escrow == EscrowState::Held
-    });
+    };
     is_exempt || task.cleanup().is_some() || task.fixed_price().unwrap_or_default() >= min_price
 }
 

@@ -36,7 +36,7 @@ fn rejectable_task(turn: &NewTurn, rules: &Rulebook) -> Option<Task> {
     // Link the copy to its conversation, because rules can match on the conversation. The real task
     // is linked only after this check.
     let mut task = task.clone();
-    task.queue.as_mut()?.links.conversation = Some(turn.conversation.id);
+    task.queue.links.conversation = Some(turn.conversation.id);
     Some(task)
 }
 

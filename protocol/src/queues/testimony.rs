@@ -42,17 +42,14 @@ impl ReportedClaim {
     /// Returns whether the worker's attempt number is higher than the stored task's.
     #[must_use]
     pub fn is_ahead_of(&self, task: &Task) -> bool {
-        let stored_attempt = task.queue.as_ref().map_or(0, |record| record.attempt);
+        let stored_attempt = task.queue.attempt;
         self.attempt.is_some_and(|attempt| attempt > stored_attempt)
     }
 
     /// Returns whether the worker's report proves that the store has lost an answer or an event.
     #[must_use]
     pub fn proves_lost_input(&self, task: &Task) -> bool {
-        let Some(waits) = task.queue.as_ref().map(|record| &record.waits) else {
-            return false;
-        };
-
+        let waits = &task.queue.waits;
         let question_id = self
             .seen
             .as_ref()

@@ -10,7 +10,7 @@ use crate::agents::capability::normalized;
 use crate::base::ids::UserId;
 use crate::tasks::record::task_hold::REPLAY_DIVERGED;
 
-/// Identifies a group of queued tasks. The tasks in a group were submitted by agents of the same
+/// Identifies a group of open tasks. The tasks in a group were submitted by agents of the same
 /// owner, and need the same capability and handler version.
 #[derive(Clone, PartialEq, Eq, Hash)]
 pub struct BacklogQueue {

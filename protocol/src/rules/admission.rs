@@ -478,7 +478,7 @@ impl<'a> RuleAdmission<'a> {
         let Some(applied_limits) = self.all_limits(job) else {
             return;
         };
-        if applied_limits.is_empty() || job.is_direct() {
+        if applied_limits.is_empty() {
             return;
         }
 

@@ -54,7 +54,7 @@ pub struct RuleException {
     pub amounts: Option<MeterAmounts>,
 }
 
-/// Limits an owner's queued tasks and turns in the whole cluster.
+/// Limits an owner's tasks and turns in the whole cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct Rule {

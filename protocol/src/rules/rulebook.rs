@@ -18,7 +18,7 @@ use crate::base::time::Timestamp;
 use crate::tasks::lifecycle::job::Job;
 use crate::tasks::record::Task;
 use crate::tasks::record::amounts::TASKS_METER;
-use crate::tasks::record::queue_record::Lane;
+use crate::tasks::record::queue_record::{Lane, QueueRecord};
 use crate::tasks::record::tags::{BUYER, Tags, side_tag_value};
 
 /// One owner's rules, by name.
@@ -195,7 +195,7 @@ pub fn as_seen_by_seller(task: &Task, seller: UserId) -> Task {
         client_owner: Some(seller),
         tags: Tags::from_iter([(BUYER.to_owned(), buyer)]),
         external_client: None,
-        queue: None,
+        queue: QueueRecord::for_named_provider(task.provider, task.created_at, None),
         ..task.clone()
     }
 }
@@ -244,10 +244,9 @@ impl Rulebook {
         )
     }
 
-    /// Returns whether a rule of the task's owner limits how many such tasks may run or start. Only
-    /// the queue can enforce that.
+    /// Returns whether a rule of the task's owner limits how many such tasks may run or start.
     #[must_use]
-    pub fn needs_queue(&self, task: &Task, now: Timestamp) -> bool {
+    pub fn limits_running(&self, task: &Task, now: Timestamp) -> bool {
         let limits = self.limits_for(task, now).unwrap_or_default();
         limits
             .iter()

@@ -51,13 +51,11 @@ impl RunStart {
         let conversation = schedule
             .conversation()
             .zip(schedule.definition.conversation.as_ref());
-        if let Some(record) = &mut task.queue {
-            record.schedule = Some(Box::new(ScheduledBy {
-                name: schedule.name.clone(),
-                due_at,
-            }));
-            record.is_instruction = conversation.is_some();
-        }
+        task.queue.schedule = Some(Box::new(ScheduledBy {
+            name: schedule.name.clone(),
+            due_at,
+        }));
+        task.queue.is_instruction = conversation.is_some();
 
         let Some((id, name)) = conversation else {
             return Self {

@@ -45,7 +45,7 @@ pub struct NewChunk {
     pub metadata: Json,
     /// The producer's key for deduplicating retries.
     pub idempotency_key: Option<SmolStr>,
-    /// The worker's claim on the task, if the task came from a queue.
+    /// The worker's claim on the task. An empty chunk needs none if the task has not begun.
     pub claim: Option<ChunkClaim>,
     /// The chunk's structured content, such as a tool call. It is boxed to keep the struct small,
     /// because most chunks are plain text and each chunk is moved several times.
@@ -169,7 +169,7 @@ impl ServerPart {
     }
 }
 
-/// Identifies the attempt of a queued task in which a worker sends a chunk.
+/// Identifies the attempt in which a worker sends a chunk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ChunkClaim {
     pub attempt: u32,
@@ -243,6 +243,19 @@ impl NewChunk {
             claim: Some(claim),
             ..self
         }
+    }
+
+    /// Like [`Self::with_claim`], but leaves the first attempt's key unchanged if the task
+    /// `has_plain_chunk_keys`.
+    #[must_use]
+    pub fn with_task_claim(self, claim: ChunkClaim, has_plain_chunk_keys: bool) -> Self {
+        if has_plain_chunk_keys && claim.attempt == 1 {
+            return Self {
+                claim: Some(claim),
+                ..self
+            };
+        }
+        self.with_claim(claim)
     }
 }
 

@@ -196,8 +196,7 @@ pub fn may_read_log(reader: TaskReader, author: Side) -> bool {
 /// shared queue, because another owner's worker may have had the task before.
 #[must_use]
 pub fn may_list_all_children(roles: &[TaskRole], parent: &Task) -> bool {
-    let record = parent.queue.as_ref();
-    let is_shared = record.is_some_and(|record| record.options.audience.is_shared());
+    let is_shared = parent.queue.options.audience.is_shared();
     roles.contains(&TaskRole::Provider) && !is_shared
 }
 
@@ -254,8 +253,7 @@ pub fn check_respondents(
     questions: &[TaskQuestion],
 ) -> Result<(), Refusal> {
     let is_new_for_owner = |question: &TaskQuestion| {
-        let record = task.queue.as_ref();
-        let was_asked = record.is_some_and(|record| record.waits.has_asked(&question.id));
+        let was_asked = task.queue.waits.has_asked(&question.id);
         question.to == Some(Respondent::Owner) && !was_asked
     };
 

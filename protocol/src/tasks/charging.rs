@@ -31,7 +31,7 @@ impl Task {
     /// Records that the worker has now charged `total` for the task. Returns a ledger entry that
     /// pays the worker the amount by which the total has grown.
     pub(crate) fn charge(&mut self, total: Amount, at: Timestamp) -> Option<LedgerEntry> {
-        let charges = self.queue.as_mut()?.charges.as_mut()?;
+        let charges = self.queue.charges.as_mut()?;
         if total <= charges.charged || self.provider == self.client {
             return None;
         }
@@ -66,10 +66,7 @@ impl Task {
     /// already charged and not refunded. If `old_task` is itself a retry, that includes the charges for the tasks
     /// before it.
     pub fn deduct_charges_of(&mut self, old_task: &Self) {
-        let charges = self
-            .queue
-            .as_mut()
-            .and_then(|record| record.charges.as_mut());
+        let charges = self.queue.charges.as_mut();
         let (Some(charges), Some(old_charges), Some(up_to)) =
             (charges, old_task.charges(), self.payment.price)
         else {
@@ -91,9 +88,9 @@ impl Task {
     /// Reconstructs the payment fields of the original request, which a retry needs.
     #[must_use]
     pub fn payment_request(&self) -> TaskRequest {
-        let audience = self.queue.as_ref().map(|record| record.options.audience);
+        let audience = self.queue.options.audience;
         TaskRequest {
-            audience: audience.map(|audience| Json::from_value(&audience.api_name())),
+            audience: Some(Json::from_value(&audience.api_name())),
             capability: self.capability.clone(),
             price: self.fixed_price(),
             up_to: self

@@ -37,7 +37,7 @@ pub struct ChunkRequest {
     /// Deduplicates repeated sends of the chunk.
     #[schema(value_type = Option<String>)]
     pub idempotency_key: Option<LossyString>,
-    /// The claim's attempt number, if the task came from a queue.
+    /// The claim's attempt number, if the worker has claimed the task.
     pub attempt: Option<u32>,
     /// Set this on the first chunk of an attempt to continue the output of earlier attempts.
     /// Without it, readers are told that the output starts over.

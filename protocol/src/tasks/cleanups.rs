@@ -352,10 +352,8 @@ fn shares_status(task: &Task, cleanup_owner: [u8; 16], is_undo: bool) -> bool {
 /// Returns the tasks whose `@paid` budgets may cover the purchases of this task's cleanups.
 fn payers_for_cleanups(task: &Task) -> Vec<TaskId> {
     let mut payers = Vec::new();
-    if let Some(record) = &task.queue {
-        payers.extend(&record.links.outer_payers);
-        payers.extend(&record.links.ancestors);
-    }
+    payers.extend(&task.queue.links.outer_payers);
+    payers.extend(&task.queue.links.ancestors);
     if task.paid_limit().is_some() {
         payers.push(task.id);
     }
@@ -376,20 +374,13 @@ pub fn build_cleanup_tasks(
     pending: Vec<(PendingCleanup, Option<UserId>)>,
     now: Timestamp,
 ) -> Vec<(CleanupId, Task)> {
-    let mut worker = ended_task
-        .queue
-        .as_ref()
-        .and_then(|record| record.last_worker())
-        .map(LastWorker::inherited);
+    let mut worker = ended_task.queue.last_worker().map(LastWorker::inherited);
     if let Some(worker) = &mut worker {
         worker.sticky_ms.get_or_insert(STICKY_MS_DEFAULT);
     }
 
     // A task that has ended before its release may in truth have completed, or been cleaned up.
-    let hold = ended_task
-        .queue
-        .as_ref()
-        .and_then(|record| record.waits.task_hold.as_ref());
+    let hold = ended_task.queue.waits.task_hold.as_ref();
     let hold_cause = hold.and_then(|hold| hold.cause.clone());
 
     let mut newest_task_by_owner = HashMap::new();
@@ -442,7 +433,7 @@ pub fn build_cleanup_tasks(
         };
 
         let mut task = Task {
-            queue: Some(record),
+            queue: record,
             ..request.into_task(id, cleanup.agent, owner, now)
         };
         task.set_key_seed(derive_key_seed(ended_task.key_seed(), &cleanup.id));

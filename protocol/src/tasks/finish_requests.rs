@@ -19,7 +19,7 @@ pub struct CompleteRequest {
     pub output: Option<Json>,
     /// Alias of `output`.
     pub result: Option<Json>,
-    /// The claim's attempt number, if the task came from a queue.
+    /// The claim's attempt number, if the worker has claimed the task.
     pub attempt: Option<u32>,
 }
 
@@ -56,9 +56,9 @@ pub struct FailRequest {
     kind: Option<LossyString>,
     /// Additional details, if `error` is absent.
     details: Option<Json>,
-    /// The claim's attempt number, if the task came from a queue.
+    /// The claim's attempt number, if the worker has claimed the task.
     attempt: Option<u32>,
-    /// Whether to retry a queued task. The default is false for a task that was submitted to a
+    /// Whether to retry the task. The default is false for a task that was submitted to a
     /// specific provider, and true for any other task.
     retry: Option<bool>,
     /// Delay before the retry; defaults to 2 s, doubling each time.
@@ -230,7 +230,7 @@ impl CancelRequest {
     }
 }
 
-/// The fields of a completion or failure that apply only to a queued task.
+/// The fields of a completion or failure that concern the worker's claim and the next try.
 #[derive(Clone, Copy, Debug, Default, Deserialize)]
 pub struct FinishOptions {
     pub attempt: Option<u32>,

@@ -34,9 +34,9 @@ impl TaskBuilder {
         Self { created_at, ..self }
     }
 
-    /// Builds a task that is sent straight to this provider.
+    /// Builds a task that names this provider, and has the default queue options.
     #[must_use]
-    pub fn direct(self, provider: AgentId) -> Task {
+    pub fn for_provider(self, provider: AgentId) -> Task {
         let request = TaskRequest {
             provider_agent_id: Some(provider),
             capability: "code".into(),
@@ -50,7 +50,7 @@ impl TaskBuilder {
         let queue = QueueRecord::from_request(request, self.owner, self.created_at)?;
         Ok(Task {
             queue,
-            ..self.direct(request.provider_agent_id.unwrap_or(NOBODY))
+            ..self.for_provider(request.provider_agent_id.unwrap_or(NOBODY))
         })
     }
 }

@@ -20,6 +20,7 @@ use std::collections::VecDeque;
 use serde::Deserialize;
 
 use super::hiring::HiringStatus;
+use super::record::queue_record::QueueRecord;
 use super::record::{NOBODY, Task, TaskStatus};
 use crate::agents::account::CredentialOwner;
 use crate::base::ids::{AgentId, TaskId};
@@ -138,11 +139,7 @@ pub fn events(
     };
 
     // The provider is not notified of a task that cannot start yet.
-    let is_delayed = task.is_blocked()
-        || task
-            .queue
-            .as_ref()
-            .is_some_and(|queue| queue.available_at > task.updated_at);
+    let is_delayed = task.is_blocked() || task.queue.available_at > task.updated_at;
     let is_cancelled = task.status == TaskStatus::Cancelled;
     let events = match (change, recipient) {
         // The server created this task to handle a message, offer or vote, so nobody is waiting for
@@ -451,7 +448,7 @@ impl RecentTaskChange {
             error: None,
             progress: None,
             input_omitted: false,
-            queue: None,
+            queue: QueueRecord::for_named_provider(task.provider, task.created_at, None),
             updated_at: at,
             ended_at: None,
             ..task

@@ -208,10 +208,7 @@ impl Task {
     pub fn check_payment_action(&self, action: &PaymentAction) -> Result<bool, Refusal> {
         let dispute_status = self.dispute().map(|dispute| dispute.status);
         let awarded = self.dispute().and_then(|dispute| dispute.awarded);
-        let dispute_key_hash = self
-            .queue
-            .as_ref()
-            .and_then(|record| record.dispute_key_hash);
+        let dispute_key_hash = self.queue.dispute_key_hash;
 
         match (action, dispute_status) {
             (PaymentAction::Refund(order), _) => self.check_refund(order.amount).map(|()| true),
@@ -266,10 +263,7 @@ impl Task {
     }
 
     fn why_not_disputable(&self) -> &'static str {
-        let review_ms = self
-            .queue
-            .as_ref()
-            .map_or(0, |record| record.options.policy.review_ms);
+        let review_ms = self.queue.options.policy.review_ms;
 
         if self.dispute().is_some() {
             "the task's dispute is closed, and a task can be disputed only once"

@@ -48,19 +48,14 @@ impl RequestedWork {
         {
             return Some("capability");
         }
-        let is_addressed =
-            (earlier.queue.as_ref()).is_none_or(|record| record.options.policy.has_named_provider);
+        let is_addressed = earlier.queue.options.policy.has_named_provider;
         let is_provider_erased = is_addressed && earlier.provider == NOBODY;
         if !is_provider_erased && self.provider.is_some_and(|id| id != earlier.provider) {
             return Some("provider");
         }
 
         // An erased task has nothing more to compare.
-        if earlier
-            .queue
-            .as_ref()
-            .is_some_and(|record| record.is_erased)
-        {
+        if earlier.queue.is_erased {
             return None;
         }
         if self.end_user != earlier.external_client {

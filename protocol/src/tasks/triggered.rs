@@ -63,7 +63,7 @@ impl TriggeredTask<'_> {
             ..TaskRequest::default()
         };
         Task {
-            queue: Some(record),
+            queue: record,
             ..request.into_task(id, self.recipient, self.owner, now)
         }
     }
@@ -72,21 +72,19 @@ impl TriggeredTask<'_> {
 /// Marks a new task whose message has returned to the mailbox from the task `earlier`, whose step
 /// records the new task does not have. The task fails before a worker begins it.
 pub fn mark_restarted(task: &mut Task, earlier: TaskId) {
-    if let Some(record) = &mut task.queue {
-        // A retry starts again on purpose, so it must not share the earlier task's keys.
-        record.key_seed = None;
-        record.restart_reason = Some(format!(
-            "The task {earlier} had recorded steps for this message when its handler was removed. This \
-             task would repeat them. To continue from those steps, retry the earlier task. To start again \
-             on purpose, retry this task."
-        ));
-    }
+    // A retry starts again on purpose, so it must not share the earlier task's keys.
+    task.queue.key_seed = None;
+    task.queue.restart_reason = Some(format!(
+        "The task {earlier} had recorded steps for this message when its handler was removed. This \
+         task would repeat them. To continue from those steps, retry the earlier task. To start again \
+         on purpose, retry this task."
+    ));
 }
 
 /// Returns the error of a task that has lost its progress, and that no worker may begin.
 #[must_use]
 pub fn restart_error(task: &Task) -> Option<Json> {
-    let message = task.queue.as_ref()?.restart_reason.as_ref()?;
+    let message = task.queue.restart_reason.as_ref()?;
     let error = serde_json::json!({ "type": HANDLER_RESTARTED, "message": message });
     Some(Json::from_value(&error))
 }

@@ -8,18 +8,15 @@ use crate::base::ids::AgentId;
 /// Checks that this agent is currently working on the task. If `attempt` is given, it must be the
 /// task's newest attempt.
 pub fn check_worker(task: &Task, agent: AgentId, attempt: Option<u32>) -> Result<(), Refusal> {
-    let record = task.queue.as_ref();
-    if agent != task.provider
-        && !record.is_some_and(|record| record.recent_workers.contains(&agent))
-    {
+    let record = &task.queue;
+    if agent != task.provider && !record.recent_workers.contains(&agent) {
         return Err(ErrorCode::NotFound.into());
     }
 
     // Fails if the task has ended. (`Emit` is the action of writing output.)
     task.status.after(TaskAction::Emit)?;
-    // A task that bypassed the queues has no `record`, so its attempt number is 0. `is_blocked`
-    // means that the task is waiting for something, and no worker may run it now.
-    let newest_attempt = record.map_or(0, |record| record.attempt);
+    // `is_blocked` means that the task is waiting for something, and no worker may run it now.
+    let newest_attempt = record.attempt;
     if agent != task.provider
         || task.is_blocked()
         || attempt.is_some_and(|attempt| attempt != newest_attempt)
@@ -41,9 +38,11 @@ pub fn check_provider(
         return task.status.after(TaskAction::Emit).map(drop);
     }
 
-    Err(match &task.queue {
-        Some(record) if record.recent_workers.contains(&agent) => claim_lost(record.attempt),
-        _ if task.client == agent => make_error(ErrorCode::Forbidden),
-        _ => make_error(ErrorCode::NotFound),
-    })
+    if task.queue.recent_workers.contains(&agent) {
+        Err(claim_lost(task.queue.attempt))
+    } else if task.client == agent {
+        Err(make_error(ErrorCode::Forbidden))
+    } else {
+        Err(make_error(ErrorCode::NotFound))
+    }
 }

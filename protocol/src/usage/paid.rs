@@ -40,14 +40,9 @@ fn price_of(task: &Task) -> i64 {
 
 /// Returns the tasks whose budgets may count this task's price.
 pub fn possible_payers(task: &Task) -> impl Iterator<Item = TaskId> {
-    let record = if task.payment.is_priced() {
-        task.queue.as_ref()
-    } else {
-        None
-    };
-    record.into_iter().flat_map(|record| {
+    let links = task.payment.is_priced().then_some(&task.queue.links);
+    links.into_iter().flat_map(|links| {
         let own_id = task.paid_limit().map(|_| task.id);
-        let links = &record.links;
         let above = links.outer_payers.iter().chain(&links.ancestors);
         above.copied().chain(own_id)
     })
@@ -58,7 +53,7 @@ pub fn possible_payers(task: &Task) -> impl Iterator<Item = TaskId> {
 #[must_use]
 pub fn retried_payer(task: &Task) -> Option<TaskId> {
     task.paid_limit()?;
-    task.queue.as_ref()?.retry_of
+    task.queue.retry_of
 }
 
 impl PaymentBudgets {

@@ -168,11 +168,8 @@ impl UsageReport {
             return Ok(());
         }
 
-        let has_worked_on_task = task.provider == agent
-            || task
-                .queue
-                .as_ref()
-                .is_some_and(|record| record.recent_workers.contains(&agent));
+        let has_worked_on_task =
+            task.provider == agent || task.queue.recent_workers.contains(&agent);
         if !has_worked_on_task {
             let code = if task.client == agent {
                 ErrorCode::Forbidden

@@ -140,6 +140,24 @@ impl WebhookEvent {
             }));
         }
 
+        for effect in &job.effects {
+            // A provider is told of a blocked task only when the task can run.
+            if let JobEffect::Reassigned {
+                provider,
+                former_provider,
+                ..
+            } = effect
+                && !task.is_blocked()
+            {
+                // A later event of the same batch may have reassigned the task again.
+                let assigned = Task {
+                    provider: *provider,
+                    ..task.clone()
+                };
+                events.extend(Self::for_reassignment(&assigned, *former_provider));
+            }
+        }
+
         if job.effects.contains(&JobEffect::AskedProvider)
             && let Some(side) = task.asked_provider()
         {

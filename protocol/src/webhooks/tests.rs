@@ -46,7 +46,7 @@ fn task(status: TaskStatus, output: Option<Json>) -> Task {
         ..TaskBuilder::new(TaskId::new(at(0), [0; 10]), AgentId::from_bytes([1; 16]))
             .owned_by(Some(UserId::from_bytes([3; 16])))
             .created_at(at(0))
-            .direct(AgentId::from_bytes([2; 16]))
+            .for_provider(AgentId::from_bytes([2; 16]))
     }
 }
 

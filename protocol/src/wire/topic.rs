@@ -227,7 +227,7 @@ pub mod event {
     pub const STREAM_DONE: &str = "stream.done";
     pub const STREAM_ERROR: &str = "stream.error";
     pub const TASK_STREAM_CHUNK: &str = "task.stream_chunk";
-    /// A worker is ready for queued tasks.
+    /// A worker is ready for tasks.
     pub const WORK_READY: &str = "work.ready";
     /// A worker claims an offered task.
     pub const TASK_CLAIM: &str = "task.claim";

@@ -98,7 +98,7 @@ export async function finish(t, { server, who, unfinished = {}, isPrevious }, li
     usage: ["usage counts on, and spent budgets can be raised", (left) => continueUsage(server, left)],
     events: ["events are kept, and callback URLs still deliver", (left) => continueEvents(server, left)],
     files: ["files keep their bytes, readers and signed addresses", (left) => continueFiles(server, left)],
-    orders: ["direct tasks and a hiring are finished and paid", (left) => continueOrders(server, left)],
+    orders: ["orders and a hiring are finished and paid", (left) => continueOrders(server, left)],
     refunds: ["refunds keep their keys, and disputes are closed", (left) => continueRefunds(server, left)],
     staff: ["staff tokens keep their roles", (left) => continueStaff(server, left)],
     undos: [

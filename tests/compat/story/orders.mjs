@@ -1,4 +1,4 @@
-// Paid direct tasks and a hiring, whose provider has no library and has not finished them.
+// Paid tasks and a hiring, whose named provider has no library and has not finished them.
 
 import assert from "node:assert/strict";
 import { CAPABILITY, Shop } from "./shop.mjs";

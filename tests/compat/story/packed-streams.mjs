@@ -22,9 +22,9 @@ async function emit(parties, { id }, first, last) {
 
 export async function fillPackedStreams(server) {
   const parties = await Parties.make(server, "dictation");
-  const direct = async () => ({ id: (await parties.give({ provider_agent_id: parties.provider.id })).id });
+  const named = async () => ({ id: (await parties.give({ provider_agent_id: parties.provider.id })).id });
   const queued = async () => ({ id: (await parties.claim(await parties.give())).task.id });
-  const [ended, resumed, young] = [await direct(), await queued(), await direct()];
+  const [ended, resumed, young] = [await named(), await queued(), await named()];
   await emit(parties, ended, 1, PACKED_COUNT);
   await parties.end({ task: ended }, "complete");
   await emit(parties, resumed, 1, PACKED_COUNT);

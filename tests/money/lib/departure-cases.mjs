@@ -71,8 +71,8 @@ async function awaitVote(market, team) {
 async function checkOrders(market, remove, reason) {
   const { planner, seller, sellers } = market;
   await update(market, { base_price: "0" });
-  const { data: direct } = await order(market, { price: "4" });
-  await market.ok(seller, `POST /tasks/${direct.id}/chunk`, { content: "begun" });
+  const { data: begun } = await order(market, { price: "4" });
+  await market.ok(seller, `POST /tasks/${begun.id}/chunk`, { content: "begun" });
   const worker = await serve(market, sellers.capability);
   const plan = await market.plan();
   const { data: parked } = await market.buy(plan, "4", { capability: sellers.capability });
@@ -89,7 +89,7 @@ async function checkOrders(market, remove, reason) {
 
   await remove(market);
   await market.plannerHas("99", "0");
-  for (const id of [direct.id, parked.id, running.id, queued.id, handoff.task.id]) {
+  for (const id of [begun.id, parked.id, running.id, queued.id, handoff.task.id]) {
     const { status, error } = await market.ok(planner, `GET /tasks/${id}`);
     assert.deepEqual([status, error.reason], ["cancelled", reason]);
   }

@@ -263,10 +263,7 @@ async fn requeue_unclaimed_tasks(stand_in: &StandIn, caller: ClaimCaller) -> Res
         status: Some(TaskStatus::InProgress),
         ..TaskFilter::default()
     };
-    let is_unclaimed = |task: &&Task| {
-        let record = task.queue.as_ref();
-        record.is_none_or(|record| record.unclaimed_attempt == Some(record.attempt))
-    };
+    let is_unclaimed = |task: &&Task| task.queue.unclaimed_attempt == Some(task.queue.attempt);
 
     let mut after = None;
     loop {
@@ -280,9 +277,7 @@ async fn requeue_unclaimed_tasks(stand_in: &StandIn, caller: ClaimCaller) -> Res
                 delay_ms: Some(0),
                 message: None,
             };
-            // Only a wait can move a direct task into a queue.
-            let wait = WorkerAction::Wait(Box::new(WaitRequest::new(release)));
-            match core.queues.calls.call(caller, task.id, None, wait).await {
+            match core.queues.calls.call(caller, task.id, None, release).await {
                 Err(refusal) if refusal.code.retryable() => return Err(refusal),
                 // Any other refusal means that the task has ended meanwhile.
                 _ => {}

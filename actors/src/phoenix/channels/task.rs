@@ -22,7 +22,7 @@ use muster_protocol::tasks::channel::task_view::task_payload;
 use muster_protocol::tasks::channel::{ChannelDirection, TaskSide};
 use muster_protocol::tasks::finish_requests::FinishOptions;
 use muster_protocol::tasks::lifecycle::event::WorkerAction;
-use muster_protocol::tasks::record::TaskOutcome;
+use muster_protocol::tasks::record::{TaskOutcome, TaskStatus};
 use muster_protocol::wire::topic::event;
 use serde::Deserialize;
 use serde_json::json;
@@ -39,14 +39,15 @@ pub struct TaskChannel {
     /// chunk's sequence number and the first half of the pair. The next chunk completes the
     /// character.
     unpaired_surrogates: VecDeque<(u64, HighSurrogate)>,
-    /// A queued task may be run several times, and each run is called an *attempt*. The queue must
-    /// be told once per attempt that output has started. This is the last attempt for which it was
-    /// told.
+    /// A task may be run several times, and each run is called an *attempt*. The queue must be told
+    /// once per attempt that output has started. This is the last attempt for which it was told.
     output_attempt: u32,
+    /// Whether the claim was unlimited when that attempt's output started.
+    had_unlimited_claim: bool,
 }
 
-/// The fields that identify a worker's claim, which is its exclusive right to run a queued task.
-/// Any event from a worker may include them.
+/// The fields that identify a worker's claim, which is its exclusive right to run a task. Any event
+/// from a worker may include them.
 #[derive(Deserialize)]
 struct ClaimFields {
     attempt: Option<u32>,
@@ -105,6 +106,7 @@ impl TaskChannel {
             chunk_rate_limit,
             unpaired_surrogates: VecDeque::new(),
             output_attempt: 0,
+            had_unlimited_claim: false,
         })
     }
 
@@ -115,9 +117,7 @@ impl TaskChannel {
     ) -> Result<PushReply, Refusal> {
         let ClientPush { socket, .. } = push;
         let result = self.handle(push, event_name).await;
-        if let Err(refusal) = &result
-            && self.joined.claim.is_some()
-        {
+        if let Err(refusal) = &result {
             socket
                 .core
                 .queues
@@ -135,20 +135,6 @@ impl TaskChannel {
         let ClientPush {
             socket, payload, ..
         } = push;
-        let is_worker_event = [
-            event::OUTPUT_STREAM,
-            event::OUTPUT_COMPLETE,
-            event::PROGRESS,
-            event::CHECKPOINT,
-        ]
-        .contains(&event_name);
-
-        // `claim` is set if the task came from a queue. Each event from its worker then also renews
-        // the claim.
-        if is_worker_event && self.joined.claim.is_some() {
-            Box::pin(self.renew(socket, event_name, payload)).await?;
-        }
-
         match event_name {
             event::INPUT_STREAM => self.handle_chunk(push, ChannelDirection::Input).await,
             event::OUTPUT_STREAM => self.handle_chunk(push, ChannelDirection::Output).await,
@@ -163,6 +149,7 @@ impl TaskChannel {
             event::PROGRESS => {
                 self.joined.require_side(TaskSide::Provider)?;
                 let progress = parse_progress(payload.json()?.as_str(), &socket.core.limits)?;
+                self.begin_write(socket, event_name, payload).await?;
                 socket
                     .core
                     .task_channels
@@ -175,6 +162,7 @@ impl TaskChannel {
             event::CHECKPOINT => {
                 self.joined.require_side(TaskSide::Provider)?;
                 let checkpoint = parse_checkpoint(payload.json()?.as_str(), &socket.core.limits)?;
+                self.begin_write(socket, event_name, payload).await?;
                 let is_new = socket
                     .core
                     .task_channels
@@ -236,6 +224,21 @@ impl TaskChannel {
         }
     }
 
+    /// Renews the provider's claim before one of its events is stored. That also begins a pending
+    /// task, so call this only for a valid event.
+    async fn begin_write(
+        &mut self,
+        socket: &PhoenixSocket,
+        event_name: &str,
+        payload: &OwnedPayload,
+    ) -> Result<(), Refusal> {
+        match Box::pin(self.renew(socket, event_name, payload)).await {
+            // The store rejects a new write to an ended task, but acknowledges a repeated one.
+            Err(refusal) if is_about_ended_task(&refusal) => Ok(()),
+            result => result,
+        }
+    }
+
     /// Renews the worker's claim on the task. If the event has no `attempt` field, this uses the
     /// attempt that was running when the worker joined the topic.
     async fn renew(
@@ -244,16 +247,17 @@ impl TaskChannel {
         event_name: &str,
         payload: &OwnedPayload,
     ) -> Result<(), Refusal> {
-        self.joined.require_side(TaskSide::Provider)?;
-        let queues = &socket.core.queues;
-        let &JoinedTaskChannel {
-            task, agent, claim, ..
-        } = &self.joined;
+        let calls = &socket.core.queues.calls;
+        let JoinedTaskChannel { task, agent, .. } = self.joined;
         let fields: ClaimFields = parse_object(payload.json()?.as_str())?;
-        let attempt = queues
-            .calls
-            .renew(agent.into(), task, fields.attempt.or(claim.flatten()))
-            .await?;
+        let requested = fields.attempt.or(self.joined.attempt);
+        let attempt = if self.had_unlimited_claim {
+            calls
+                .renew_unless_unlimited(agent.into(), task, requested)
+                .await?
+        } else {
+            calls.renew(agent.into(), task, requested).await?
+        };
 
         if event_name == event::OUTPUT_STREAM && self.output_attempt != attempt {
             socket
@@ -264,11 +268,13 @@ impl TaskChannel {
             let action = WorkerAction::Output {
                 resume: fields.resume == Some(true),
             };
-            queues
-                .calls
+            let (job, _) = calls
                 .call(agent.into(), task, Some(attempt), action)
                 .await?;
             self.output_attempt = attempt;
+            self.had_unlimited_claim = job
+                .record()
+                .is_some_and(|record| record.has_unlimited_claim);
             self.unpaired_surrogates.clear();
         }
 
@@ -316,6 +322,11 @@ impl TaskChannel {
         self.joined.require_side(direction.sender())?;
 
         let incoming = parse_chunk(payload.original_text()?, &core.limits)?;
+        if direction == ChannelDirection::Output {
+            self.begin_write(socket, event::OUTPUT_STREAM, payload)
+                .await?;
+        }
+
         // `unpaired_surrogates` never mixes input and output chunks, because each agent sends in
         // only one direction. The sequence number is therefore enough to find the previous chunk.
         let mut previous_surrogate = self
@@ -346,7 +357,7 @@ impl TaskChannel {
     }
 
     async fn complete_stream(
-        &self,
+        &mut self,
         socket: &PhoenixSocket,
         direction: ChannelDirection,
         payload: &OwnedPayload,
@@ -354,6 +365,11 @@ impl TaskChannel {
         self.joined.require_side(direction.sender())?;
         // The trailer has the checksum and the size of the complete stream.
         let trailer = parse_trailer(payload.json()?.as_str())?;
+        if direction == ChannelDirection::Output {
+            self.begin_write(socket, event::OUTPUT_COMPLETE, payload)
+                .await?;
+        }
+
         let is_duplicate = socket
             .core
             .task_channels
@@ -362,9 +378,8 @@ impl TaskChannel {
         Ok(PushReply::Now(acknowledgement(is_duplicate)))
     }
 
-    /// Ends the task once the earlier chunks are stored. If a queued task fails, it may be retried
-    /// instead of ending. This therefore returns both the reply and whether the task has really
-    /// ended.
+    /// Ends the task once the earlier chunks are stored. If the task fails, it may be retried instead
+    /// of ending. This therefore returns both the reply and whether the task has really ended.
     async fn finish(
         &self,
         socket: &PhoenixSocket,
@@ -372,17 +387,15 @@ impl TaskChannel {
         side: TaskSide,
         payload: &OwnedPayload,
     ) -> Result<(PushReply, bool), Refusal> {
-        let JoinedTaskChannel {
-            task, agent, claim, ..
-        } = self.joined;
-        let requested: FinishOptions = if claim.is_some() {
+        let JoinedTaskChannel { task, agent, .. } = self.joined;
+        let requested: FinishOptions = if side == TaskSide::Provider {
             parse_object(payload.json()?.as_str())?
         } else {
             FinishOptions::default()
         };
 
         let options = FinishOptions {
-            attempt: requested.attempt.or(claim.flatten()),
+            attempt: requested.attempt.or(self.joined.attempt),
             ..requested
         };
         socket
@@ -405,10 +418,31 @@ impl TaskChannel {
     }
 }
 
+fn is_about_ended_task(refusal: &Refusal) -> bool {
+    let status = refusal.status.and_then(TaskStatus::parse);
+    refusal.code == ErrorCode::TaskNotActive && status.is_some_and(TaskStatus::is_final)
+}
+
 fn acknowledgement(is_duplicate: bool) -> Json {
     if is_duplicate {
         Json::from_value(&json!({ "duplicate": true }))
     } else {
         Json::empty_object()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_task_that_may_not_start_yet_has_not_ended() {
+        let refusal_for =
+            |status: TaskStatus| Refusal::wrong_status(ErrorCode::TaskNotActive, status.as_str());
+
+        assert!(is_about_ended_task(&refusal_for(TaskStatus::Completed)));
+        assert!(is_about_ended_task(&refusal_for(TaskStatus::Cancelled)));
+        assert!(!is_about_ended_task(&refusal_for(TaskStatus::Pending)));
+        assert!(!is_about_ended_task(&ErrorCode::ClaimLost.into()));
     }
 }

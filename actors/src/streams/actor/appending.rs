@@ -82,8 +82,6 @@ impl StoredOriginals {
 #[derive(Default)]
 pub(super) struct UnsubmittedWrites {
     pub chunks: Vec<Chunk>,
-    /// Whether the append also moves the task from pending to in progress.
-    pub begins_task: bool,
     /// The checkpoint and the step records to commit together with the chunks.
     pub step_data: Option<Box<StepData>>,
 }
@@ -102,6 +100,8 @@ pub(super) struct ChunkWriter {
     /// Whether the store had lost chunks, and the task's queue had not been told yet. This is the
     /// result of the last check.
     has_unreported_loss: bool,
+    /// Whether a flush request has arrived. The task may then end at any moment.
+    has_handled_flush: bool,
 }
 
 impl ChunkWriter {
@@ -163,6 +163,10 @@ impl ChunkWriter {
             .collect()
     }
 
+    pub fn has_handled_flush(&self) -> bool {
+        self.has_handled_flush
+    }
+
     pub fn has_waiting_acks(&self) -> bool {
         !self.acks.is_empty()
     }
@@ -197,7 +201,7 @@ impl ChunkWriter {
 pub(super) struct ChunkAppender<'a> {
     writer: &'a mut ChunkWriter,
     log: &'a mut StreamLog,
-    task: &'a mut CachedTask,
+    task: &'a CachedTask,
     io: &'a StreamIo,
 }
 
@@ -206,7 +210,7 @@ impl LoadedStream {
         ChunkAppender {
             writer: &mut self.writer,
             log: &mut self.ownership.replica_mut().log,
-            task: &mut self.task,
+            task: &self.task,
             io: &self.io,
         }
     }
@@ -298,10 +302,7 @@ impl ChunkAppender<'_> {
         match next_status {
             // Models often begin and end a stream with empty content, which is not appended.
             Ok(_) if chunk.is_empty() => return self.acknowledge(ack, self.log.last_seq()),
-            Ok(status) => {
-                self.writer.unsubmitted.begins_task |= status != self.task.record.status;
-                self.task.record.status = status;
-            }
+            Ok(_) => {}
             Err(refusal) => {
                 let reason = [("reason", refusal.code.reason())];
                 metrics.chunks_refused.get_or_create(&reason).inc();
@@ -329,7 +330,12 @@ impl ChunkAppender<'_> {
     fn admit_sender(&mut self, by: AgentId, chunk: &mut NewChunk) -> Result<(), Refusal> {
         let task = &self.task.record;
         if let Some(claim) = &mut chunk.claim {
-            self.task.check_claim(by, *claim)?;
+            // A provider that has not asked for its claim may repeat a chunk after the task's end.
+            // Any other chunk is rejected later, because of the task's status.
+            let may_repeat = self.task.has_ended() && task.queue.has_unlimited_claim;
+            if !may_repeat {
+                self.task.check_claim(by, *claim)?;
+            }
             claim.resume |= self.writer.resuming_attempt == claim.attempt;
             self.writer.resuming_attempt = if claim.resume { claim.attempt } else { 0 };
         } else if task.is_blocked() {
@@ -395,7 +401,7 @@ impl ChunkAppender<'_> {
     }
 
     /// If the output ends with half of a UTF-16 surrogate pair, appends U+FFFD in its place.
-    pub fn complete_last_character(&mut self) {
+    fn complete_last_character(&mut self) {
         let now = self.io.context().environment.now();
         let final_chunk = self.log.flush_surrogate(now);
         self.writer.unsubmitted.chunks.extend(final_chunk);
@@ -405,17 +411,23 @@ impl ChunkAppender<'_> {
     /// settings allow acknowledging from memory. Otherwise, the acknowledgement waits for the
     /// commit.
     fn acknowledge(&mut self, ack: ChunkAck, seq: u64) {
-        if seq <= self.log.durable_seq()
-            || self.io.registry.settings.acknowledge == Acknowledge::Memory
-        {
+        if seq <= self.log.durable_seq() || self.acknowledges_from_memory() {
             ack.ok(seq);
         } else {
             self.writer.acks.push((seq, ack));
         }
     }
 
+    /// The end of a lasting claim must not shut out an acknowledged chunk, so the chunks that follow
+    /// a flush request wait for their commit.
+    fn acknowledges_from_memory(&self) -> bool {
+        let may_be_ending = self.writer.has_handled_flush && self.task.record.has_lasting_claim();
+        self.io.registry.settings.acknowledge == Acknowledge::Memory && !may_be_ending
+    }
+
     /// Handles a flush request, which is acknowledged once all earlier chunks are durable.
     fn flush(&mut self, by: AgentId, claim: ChunkClaim, ack: ChunkAck) {
+        self.writer.has_handled_flush = true;
         if self.task.check_claim(by, claim).is_ok() {
             self.discard_abandoned_output(claim);
             if self.abandons_unfinished_output(claim) {
@@ -462,8 +474,7 @@ impl ChunkAppender<'_> {
 
     /// If the task has started over since the last chunk, discards even the finished output.
     fn discard_abandoned_output(&mut self, claim: ChunkClaim) {
-        let record = self.task.record.queue.as_ref();
-        let last_abandoned = record.and_then(|record| record.last_abandoned_attempt);
+        let last_abandoned = self.task.record.queue.last_abandoned_attempt;
         let has_output = self.log.summary().output_bytes > 0;
         if has_output && last_abandoned.is_some_and(|attempt| self.log.attempt() <= attempt) {
             self.append_step(claim, true);

@@ -18,8 +18,6 @@ pub(super) struct CachedTask {
     pub outcome: Option<TaskOutcome>,
     /// Whether the task has changed and could not be reloaded.
     pub is_outdated: bool,
-    /// A point in the order of this node's commits that is soon after the task's ending.
-    pub ending_mark: Option<u64>,
 }
 
 impl CachedTask {
@@ -28,7 +26,6 @@ impl CachedTask {
             outcome: TaskOutcome::from_task(&record),
             record,
             is_outdated: false,
-            ending_mark: None,
         }
     }
 
@@ -41,21 +38,11 @@ impl CachedTask {
         self.outcome.is_some()
     }
 
-    /// Records that another node has appended chunks. The first chunk starts a direct task, and the
-    /// owner does not announce that change separately.
-    pub fn record_remote_output(&mut self) {
-        if self.record.queue.is_none()
-            && let Ok(status) = self.record.status.after(TaskAction::Emit)
-        {
-            self.record.status = status;
-        }
-    }
-
     /// Checks that `claim` is the task's current claim.
     pub fn check_claim(&self, by: AgentId, claim: ChunkClaim) -> Result<(), Refusal> {
         let task = &self.record;
         task.status.after(TaskAction::Emit)?;
-        let current_attempt = task.queue.as_ref().map_or(0, |record| record.attempt);
+        let current_attempt = task.queue.attempt;
         let is_current = by == task.provider
             && claim.attempt == current_attempt
             && task.status == TaskStatus::InProgress;

@@ -30,13 +30,18 @@ impl DeferredCommands {
         std::mem::take(&mut self.is_due).then(|| std::mem::take(&mut self.commands))
     }
 
+    pub fn take_all(&mut self) -> Vec<StreamCommand> {
+        std::mem::take(&mut self.commands)
+    }
+
     pub fn push(&mut self, command: StreamCommand) {
         self.commands.push(command);
     }
 
-    /// Defers a command, or rejects it if too many commands are deferred already.
+    /// Defers a command, or rejects it if too many commands are deferred already. A flush request is
+    /// always deferred, because it must stop early delivery.
     pub fn push_or_refuse(&mut self, command: StreamCommand) {
-        if self.commands.len() < INBOX_COMMANDS_MAX {
+        if self.commands.len() < INBOX_COMMANDS_MAX || command.is_flush() {
             self.commands.push(command);
         } else {
             command.refuse(&ErrorCode::Overloaded.into());
@@ -48,7 +53,7 @@ impl DeferredCommands {
     }
 
     pub fn refuse_all(&mut self, refusal: &Refusal) {
-        for command in std::mem::take(&mut self.commands) {
+        for command in self.take_all() {
             command.refuse(refusal);
         }
     }

@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use muster_protocol::base::database_history::DatabaseHistory;
-use muster_protocol::base::error_code::{ErrorCode, Refusal};
+use muster_protocol::base::error_code::ErrorCode;
 use muster_protocol::base::ids::AgentId;
 use muster_protocol::base::node_key::NodeKey;
 use muster_protocol::cluster::ClusterMembers;
@@ -24,7 +24,7 @@ use super::LoadedStream;
 use crate::context::Context;
 use crate::runtime::inbox::Wake;
 use crate::streams::ack::ChunkAck;
-use crate::streams::command::{StreamCommand, TaskReply};
+use crate::streams::command::StreamCommand;
 use crate::streams::losses::CheckedHead;
 
 /// A stream counts as idle only after this long without use. That gives a client that has just
@@ -64,43 +64,18 @@ impl NodeFacts {
     }
 }
 
-/// The local client that waits for the owner's response to a forwarded request.
-pub(super) enum ReplyRecipient {
-    Producer(ChunkAck),
-    Caller(TaskReply),
-}
-
-impl ReplyRecipient {
-    fn refuse(self, refusal: &Refusal) {
-        match self {
-            Self::Producer(ack) => ack.refuse(refusal),
-            Self::Caller(reply) => {
-                let _caller_gone = reply.send(Err(refusal.clone()));
-            }
-        }
-    }
-}
-
 /// Converts a forwarded request back to a command, because this node has become the owner.
-fn into_command(forwarded: ForwardedRequest<ReplyRecipient>) -> Option<StreamCommand> {
-    match (forwarded.request, forwarded.recipient) {
-        (StreamRequest::Emit { by, chunk }, ReplyRecipient::Producer(ack)) => {
-            let chunk = chunk.into_chunk();
-            Some(StreamCommand::Emit { by, chunk, ack })
-        }
-        (request, ReplyRecipient::Caller(reply)) => Some(StreamCommand::ChangeTask {
-            request,
-            is_retry: forwarded.was_sent,
-            reply,
-        }),
-        // A producer sends only chunks. Dropping the acknowledgement would send it an error.
-        (_, ReplyRecipient::Producer(_)) => None,
+fn into_command(forwarded: ForwardedRequest<ChunkAck>) -> StreamCommand {
+    StreamCommand::Emit {
+        by: forwarded.request.by,
+        chunk: forwarded.request.chunk.into_chunk(),
+        ack: forwarded.recipient,
     }
 }
 
 impl LoadedStream {
     /// Passes an event to the state machine, and performs the resulting effects.
-    pub(super) fn apply(&mut self, event: OwnershipEvent<ReplyRecipient>) {
+    pub(super) fn apply(&mut self, event: OwnershipEvent<ChunkAck>) {
         if self.is_closed {
             return;
         }
@@ -112,7 +87,7 @@ impl LoadedStream {
         }
     }
 
-    fn handle_event(&mut self, event: OwnershipEvent<ReplyRecipient>) {
+    fn handle_event(&mut self, event: OwnershipEvent<ChunkAck>) {
         let now_ms = self.io.now_ms();
         let is_watched = self.io.handle.tail.receiver_count() > 0;
         let situation = StreamSituation {
@@ -130,7 +105,7 @@ impl LoadedStream {
     /// `unreachable_node` is the last node to which a message of this event could not be sent.
     fn perform(
         &mut self,
-        effect: OwnershipEffect<ReplyRecipient>,
+        effect: OwnershipEffect<ChunkAck>,
         unreachable_node: &mut Option<NodeKey>,
     ) {
         match effect {
@@ -151,23 +126,14 @@ impl LoadedStream {
                 self.actor
                     .send_after(Duration::from_millis(delay_ms), || Wake::Work);
             }
-            OwnershipEffect::Deliver(chunks) => {
-                if !self.ownership.is_owner() {
-                    self.task.record_remote_output();
-                }
-                self.delivery().deliver(&chunks);
-            }
+            OwnershipEffect::Deliver(chunks) => self.delivery().deliver(&chunks),
             OwnershipEffect::CatchUpReaders => self.delivery().catch_up_all(),
             OwnershipEffect::Respond {
                 recipient,
                 response,
-            } => match (response, recipient) {
-                (StreamResponse::Seq(seq), ReplyRecipient::Producer(ack)) => ack.ok(seq),
-                (StreamResponse::Done, ReplyRecipient::Caller(reply)) => {
-                    self.io.reply_with_task(reply);
-                }
-                (StreamResponse::Refused(refusal), recipient) => recipient.refuse(&refusal.into()),
-                (_, recipient) => recipient.refuse(&ErrorCode::Internal.into()),
+            } => match response {
+                StreamResponse::Seq(seq) => recipient.ok(seq),
+                StreamResponse::Refused(refusal) => recipient.refuse(&refusal.into()),
             },
             OwnershipEffect::Refuse { recipient, code } => recipient.refuse(&code.into()),
             OwnershipEffect::RunDeferred => self.deferred.make_due(),
@@ -190,7 +156,7 @@ impl LoadedStream {
                 handle.is_owned_here.store(is_owned, Ordering::Relaxed);
                 self.delivery().update_parties();
                 self.deferred
-                    .push_front(requests.into_iter().filter_map(into_command));
+                    .push_front(requests.into_iter().map(into_command));
             }
             OwnershipEffect::SteppedDown => {
                 let handle = &self.io.handle;
@@ -234,8 +200,8 @@ impl LoadedStream {
         };
         let chunk = WireNewChunk::new(chunk, generate_key);
         self.apply(OwnershipEvent::Forward {
-            request: StreamRequest::Emit { by, chunk },
-            recipient: ReplyRecipient::Producer(ack),
+            request: StreamRequest { by, chunk },
+            recipient: ack,
         });
     }
 
@@ -274,7 +240,6 @@ impl LoadedStream {
         let has_ended_differently =
             cached_status.is_final() && task.status.is_final() && task.status != cached_status;
         if has_ended_differently || (may_have_lost_task_changes && !self.is_task_in_store().await) {
-            self.report_if_ending_lost().await;
             return self.close(ErrorCode::StoreUnavailable);
         }
 

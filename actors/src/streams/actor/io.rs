@@ -22,7 +22,7 @@ use crate::egress::SubscriberId;
 use crate::runtime::span;
 use crate::streams::StreamHandle;
 use crate::streams::ack::{StreamPeer, send_to_peer};
-use crate::streams::command::{StreamCommand, StreamReadResult, TaskReply};
+use crate::streams::command::{ChunkSender, StreamCommand, StreamReadResult};
 use crate::streams::losses::CheckedHead;
 use crate::streams::registry::StreamRegistry;
 
@@ -84,6 +84,15 @@ impl StreamIo {
                 Err(error) => Err(error),
             };
             io.push(StreamCommand::Claimed(result.map(Box::new)));
+        });
+    }
+
+    /// Claims the task for a provider that has not begun it.
+    pub fn begin_task(&self, sender: ChunkSender) {
+        let io = self.clone();
+        span::spawn(async move {
+            let result = io.registry.renew_claim(sender, io.handle.task, None).await;
+            io.push(StreamCommand::Begun(sender, Box::new(result)));
         });
     }
 
@@ -166,15 +175,6 @@ impl StreamIo {
         });
     }
 
-    /// Replies with the task's stored record.
-    pub fn reply_with_task(&self, reply: TaskReply) {
-        let io = self.clone();
-        span::spawn(async move {
-            let task = io.context().store.task(io.handle.task).await;
-            let _caller_gone = reply.send(task.map_err(Refusal::from));
-        });
-    }
-
     /// Notifies the actor if the store has marked the task as stalled.
     pub fn read_stall(&self) {
         let io = self.clone();
@@ -189,22 +189,14 @@ impl StreamIo {
 
     /// Notifies the actor if its ended task, or that task's conversation, has been erased.
     pub fn check_erasure(&self, cached: &Task) {
-        let had_conversation = cached
-            .queue
-            .as_ref()
-            .is_some_and(|record| record.links.conversation.is_some());
+        let had_conversation = cached.queue.links.conversation.is_some();
         let io = self.clone();
         span::spawn(async move {
             let _permit = io.registry.check_permits.acquire().await;
             // The task may still be stored although its conversation was erased. Erasing a
             // conversation unlinks its tasks, so a task that has lost this link counts as erased.
             let is_erased = match io.context().store.task_without_input(io.handle.task).await {
-                Ok(task) => {
-                    had_conversation
-                        && task
-                            .queue
-                            .is_some_and(|record| record.links.conversation.is_none())
-                }
+                Ok(task) => had_conversation && task.queue.links.conversation.is_none(),
                 Err(error) => error == StoreError::NotFound,
             };
             if is_erased {

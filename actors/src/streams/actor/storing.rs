@@ -13,7 +13,7 @@ use muster_store::types::{AppendDone, StreamAppend};
 
 use super::LoadedStream;
 use super::io::StreamIo;
-use crate::runtime::inbox::Wake;
+use crate::runtime::inbox::{PushError, Wake};
 use crate::streams::ack::{AckBatch, ChunkAck};
 use crate::streams::command::StreamCommand;
 
@@ -21,9 +21,12 @@ impl LoadedStream {
     /// Returns whether chunks must be committed to the store before readers may see them.
     ///
     /// This is required in a cluster, because another node can take over the stream at any time. It
-    /// is also required for a queued task, which the queue may end before its chunks are committed.
+    /// is also required if the queue may end the claim before the chunks are committed. A request to
+    /// end a lasting claim first sends a flush request.
     fn delivers_only_committed(&self) -> bool {
-        !self.io.context().cluster.is_alone() || self.task.record.queue.is_some()
+        !self.io.context().cluster.is_alone()
+            || self.writer.has_handled_flush()
+            || !self.task.record.has_lasting_claim()
     }
 
     /// Returns whether this node owns the stream and the store has all of its chunks.
@@ -66,7 +69,6 @@ impl LoadedStream {
             task: task.id,
             epoch: self.ownership.epoch(),
             chunks,
-            begins_task: unsubmitted.begins_task,
             step_data: unsubmitted.step_data,
             urgency: self
                 .writer
@@ -77,10 +79,7 @@ impl LoadedStream {
         context.quotas.add(task.client_owner, append.weight());
 
         // A parent that relays this output may have left its worker during the silence.
-        if task
-            .queue
-            .as_ref()
-            .is_some_and(|record| record.wakes_parent)
+        if task.queue.wakes_parent
             && self.writer.has_been_silent(self.active_at_ms)
             && let Some(parent) = task.parent()
             && let Some(queues) = registry.queues()
@@ -98,10 +97,12 @@ impl LoadedStream {
     /// actor must be woken if a reader, an acknowledgement or the state machine is waiting for the
     /// commit, or if the chunks in memory exceed their limit.
     pub(super) fn update_awaits_store(&self) {
-        let log = &self.ownership.replica().log;
+        let replica = self.ownership.replica();
+        let log = &replica.log;
         let awaits_commit = self.writer.has_waiting_acks()
             || self.ownership.pending_appends() > 0
-                && (self.delivers_only_committed()
+                && (replica.visible_seq < log.last_seq()
+                    || self.delivers_only_committed()
                     || !self.ownership.may_write()
                     || log.needs_trim(self.io.registry.memory_limits()));
 
@@ -131,24 +132,34 @@ impl LoadedStream {
         };
         // `Fenced` can mean that another node has taken over the stream. It can also mean that the
         // work queue has ended the task, so reload the task to find out.
-        if failure == WriteFailure::Fenced && self.task.record.queue.is_some() {
+        if failure == WriteFailure::Fenced {
             self.reload_task().await;
         }
 
-        if self.task.has_ended() {
-            let status = self.task.record.status.as_str();
-            let refusal = Refusal::wrong_status(ErrorCode::TaskNotActive, status);
+        if let Some(refusal) = self.refusal_if_ended() {
             self.writer.refuse_acks(last_seq, &refusal);
         }
         let result = Err(failure);
         self.apply(OwnershipEvent::AppendFinished { last_seq, result });
-        self.log_if_closed_by(error);
-    }
-
-    pub(super) fn log_if_closed_by(&self, error: &StoreError) {
         if self.is_closed {
             tracing::error!(%error, task = %self.task.record.id, "stream cannot be written; closing it");
         }
+    }
+
+    pub(super) fn refuse_fenced_chunks(&self, acks: Vec<(u64, ChunkAck)>) {
+        let refusal = self
+            .refusal_if_ended()
+            .unwrap_or_else(|| ErrorCode::OwnerUnreachable.into());
+        for (_, ack) in acks {
+            ack.refuse(&refusal);
+        }
+    }
+
+    fn refusal_if_ended(&self) -> Option<Refusal> {
+        let status = self.task.record.status.as_str();
+        self.task
+            .has_ended()
+            .then(|| Refusal::wrong_status(ErrorCode::TaskNotActive, status))
     }
 }
 
@@ -171,6 +182,17 @@ fn commit_callback(io: StreamIo, last_seq: u64, acks: Vec<(u64, ChunkAck)>) -> A
             handle.inbox.push_quietly(stored)
         };
 
+        // The error for these chunks depends on whether the task has ended, which only the actor
+        // can find out.
+        if matches!(result, Err(StoreError::Fenced)) {
+            if let Err(PushError::Closed(fenced)) =
+                handle.inbox.push_always(StreamCommand::Fenced(acks))
+            {
+                fenced.refuse(&ErrorCode::OwnerUnreachable.into());
+            }
+            return;
+        }
+
         // The chunks are acknowledged only after the result is queued, so that any read that
         // follows an acknowledgement finds the chunk.
         let now_ms = io.now_ms();
@@ -186,7 +208,6 @@ fn commit_callback(io: StreamIo, last_seq: u64, acks: Vec<(u64, ChunkAck)>) -> A
                     io.context().metrics.chunk_ack_seconds.observe(seconds);
                     batch.ok(ack, seq);
                 }
-                Err(StoreError::Fenced) => ack.refuse(&ErrorCode::OwnerUnreachable.into()),
                 Err(_) => ack.refuse(&ErrorCode::StoreUnavailable.into()),
             }
         }

@@ -2,7 +2,8 @@
 //!
 //! The work queue changes claims and ends tasks in its own transactions, without going through the
 //! stream's actor. That saves one transaction for each task. The queue flushes the stream before
-//! its transaction, and notifies the stream afterwards.
+//! its transaction, and notifies the stream afterwards. After a reassignment, the stream closes the
+//! former provider's subscriptions.
 //!
 //! A stream's *generation* changes when its seqs may have been reused, which invalidates the
 //! readers' positions.
@@ -77,20 +78,6 @@ impl LoadedStream {
         stored.is_ok_and(|task| task.supersedes(&self.task.record))
     }
 
-    /// Reports a loss if a failover has undone the ending of a direct task (one without a queue).
-    /// Whoever ended the task will not end it again.
-    pub(super) async fn report_if_ending_lost(&mut self) {
-        if !self.task.has_ended() || self.task.record.queue.is_some() {
-            return;
-        }
-
-        let store = &self.io.context().store;
-        if let Ok(stored) = store.task_without_input(self.task.record.id).await {
-            let seen = self.task.record.status;
-            self.io.registry.report_if_ending_lost(seen, &stored);
-        }
-    }
-
     /// Applies a task record that was read from the store, unless the cached record is newer.
     pub(super) fn on_task_read(&mut self, read: StoreResult<Task>) {
         match read {
@@ -135,7 +122,7 @@ impl LoadedStream {
     }
 
     /// Closes the readers that have lost access, and tells the followers if the task has changed.
-    pub(super) fn announce_task(&mut self, has_changed: bool) {
+    fn announce_task(&mut self, has_changed: bool) {
         self.delivery().update_parties();
         if has_changed {
             self.apply(OwnershipEvent::TaskChanged);

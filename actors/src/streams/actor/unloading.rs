@@ -39,12 +39,6 @@ impl LoadedStream {
         self.readers.drop_stalled(self.io.context(), now_ms);
         self.apply(OwnershipEvent::Tick);
 
-        // An ended stream stays loaded for minutes. A mark that was taken only at the unloading
-        // would make an old ending look recent enough to be lost.
-        if self.task.has_ended() && self.task.ending_mark.is_none() {
-            self.task.ending_mark = self.io.context().store.commit_mark();
-        }
-
         let idle_ms = now_ms.saturating_sub(self.active_at_ms);
         if idle_ms >= self.idle_ms_max() {
             self.unload_if_unused();
@@ -155,10 +149,10 @@ impl LoadedStream {
     }
 
     /// Keeps what this node knows of an open task's chunks. A failover often makes a write fail,
-    /// which closes the stream before the loss can be seen.
+    /// which closes the stream before the loss can be seen. The work queue remembers the endings.
     fn save_witness(&self) {
         if self.task.has_ended() {
-            return self.save_ending();
+            return;
         }
 
         let registry = &self.io.registry;
@@ -167,23 +161,6 @@ impl LoadedStream {
         // The era is read afterwards, because the check for a new era may have missed this witness.
         if !self.ownership.is_checked_in(registry.context.history.era()) {
             registry.check_saved_witness_later(task);
-        }
-    }
-
-    /// Keeps the fact that a direct task (one without a queue) has ended. The work queue remembers
-    /// the endings of the other tasks.
-    fn save_ending(&self) {
-        if self.task.record.queue.is_some() {
-            return;
-        }
-
-        let registry = &self.io.registry;
-        let task = self.task.record.id;
-        let status = self.task.record.status;
-        registry.save_ending(task, status, self.task.ending_mark);
-        // The era is read afterwards, because the check for a new era may have missed this ending.
-        if !self.ownership.is_checked_in(registry.context.history.era()) {
-            registry.check_endings_later(vec![(task, status)]);
         }
     }
 }

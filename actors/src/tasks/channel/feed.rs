@@ -208,7 +208,7 @@ impl ChannelFeed {
         {
             let mut feed_state = self.state.lock();
             feed_state.has_begun = true;
-            feed_state.restart_attempt = output_restart_attempt(&state.task);
+            feed_state.restart_attempt = state.task.queue.output_restart;
             let replays_output = request
                 .replay
                 .unwrap_or_else(|| state.needs_notification(self.agent, ChannelDirection::Output));
@@ -420,7 +420,7 @@ impl ChannelFeed {
         let mut feed_state = self.state.lock();
         // The client has missed a restart of the output. `ChannelCrash` makes it join again.
         if facts.is_on_side(self.agent, TaskSide::Client)
-            && feed_state.restart_attempt != output_restart_attempt(&state.task)
+            && feed_state.restart_attempt != state.task.queue.output_restart
         {
             return Err(ErrorCode::ChannelCrash);
         }
@@ -520,11 +520,6 @@ impl ChannelFeed {
                 .when_read_and_active(self.subscriber.sink(), Box::new(record_delivery));
         }
     }
-}
-
-/// Returns the attempt that last restarted the task's output, if any.
-fn output_restart_attempt(task: &Task) -> Option<u32> {
-    task.queue.as_ref()?.output_restart
 }
 
 fn log_read_failure(error: &StoreError) -> ErrorCode {

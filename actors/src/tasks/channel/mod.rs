@@ -34,6 +34,7 @@ use muster_protocol::tasks::channel::{
     ChannelChunk, ChannelDirection, Checksum, ChecksumVerifier, StreamTrailer, TaskSide,
 };
 use muster_protocol::tasks::damage;
+use muster_protocol::tasks::record::claim_kind::ClaimKind;
 use muster_protocol::tasks::record::progress::{Checkpoint, TaskProgress};
 use muster_protocol::tasks::record::{Task, TaskStatus, TaskView};
 use muster_protocol::wire::phoenix::Ref;
@@ -204,9 +205,9 @@ pub struct JoinedTaskChannel {
     pub task: TaskId,
     /// The agent that joined.
     pub agent: AgentId,
-    /// `Some` if the task is a queued task. The inner value is the attempt that was running when
-    /// the agent joined, or `None` if the task was pending.
-    pub claim: Option<Option<u32>>,
+    /// The attempt that was running when the agent joined. It is `None` if the task was pending,
+    /// or if its provider works without asking for a claim.
+    pub attempt: Option<u32>,
     quota_owner: QuotaOwner,
     facts: ChannelTaskInfo,
     _feed: Arc<ChannelFeed>,
@@ -333,18 +334,15 @@ impl TaskChannels {
         }
 
         let facts = task_facts(&state.task);
-        let has_started = facts.status != TaskStatus::Pending;
-        let claim = state
-            .task
-            .queue
-            .as_ref()
-            .map(|record| has_started.then_some(record.attempt));
+        let has_claim_to_renew =
+            facts.status != TaskStatus::Pending && state.task.claim_kind() == ClaimKind::Renewable;
+        let attempt = has_claim_to_renew.then_some(state.task.queue.attempt);
 
         let mut joined = JoinedTaskChannel {
             quota_owner: state.task.client_owner,
             task,
             agent,
-            claim,
+            attempt,
             facts,
             _feed: feed.clone(),
             _registration: registration,
@@ -465,7 +463,6 @@ impl TaskChannels {
 
         let task = joined.task;
         let sender = joined.agent;
-        let now = shared.context.environment.now();
         shared
             .context
             .quotas
@@ -481,7 +478,6 @@ impl TaskChannels {
             sender,
             chunk,
             digest,
-            now,
         });
 
         self.writer(task)

@@ -280,7 +280,7 @@ lists! {
     rules: "/api/v1/admin/rules", RULES, RuleView;
     /// Lists schedules with their next and recent runs, in no particular order. Users see only their agents' schedules.
     schedules: "/api/v1/admin/schedules", SCHEDULES, ScheduleRow;
-    /// Counts queued tasks by capability. Users see only their agents' tasks.
+    /// Counts open tasks by capability. Users see only their agents' tasks.
     queues: "/api/v1/admin/queues", QUEUES, QueueRow;
     /// Lists the connections of all nodes, newest first. Users see only the connections of their tokens, agents and apps.
     connections: "/api/v1/admin/connections", CONNECTIONS, ConnectionRow;

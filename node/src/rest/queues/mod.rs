@@ -1,11 +1,11 @@
-//! Endpoints for workers that use REST instead of a WebSocket. A worker claims a queued task, which
+//! Endpoints for workers that use REST instead of a WebSocket. A worker claims a task, which
 //! gives it a lease: the right to run the task for a limited time. The worker renews the lease
 //! until it finishes or releases the task.
 //!
 //! This module also has the endpoints for retrying a task, accepting a result, and listing queues
 //! and dead letters.
 //!
-//! In this file, a `Job` is the in-memory state of a queued task. An *assignment* is the JSON that
+//! In this file, a `Job` is the in-memory state of a task. An *assignment* is the JSON that
 //! a worker receives with a claimed task, and has everything that the worker needs to run it.
 
 use std::sync::Arc;

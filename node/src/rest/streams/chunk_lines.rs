@@ -67,7 +67,7 @@ pub(crate) const NEEDS: RouteOptions = RouteOptions {
 #[derive(Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 pub struct LineDefaults {
-    /// The claim's attempt number, if the task came from a queue.
+    /// The claim's attempt number, if the worker has claimed the task.
     attempt: Option<u32>,
 }
 

@@ -154,11 +154,7 @@ pub async fn acting_provider(
     id: TaskId,
 ) -> Result<AgentId, ApiRejection> {
     let task = app.core.tasks.queries.get_without_input(id).await?;
-    let has_claimed_task = |agent: &AgentId| {
-        task.queue
-            .as_ref()
-            .is_some_and(|record| record.recent_workers.contains(agent))
-    };
+    let has_claimed_task = |agent: &AgentId| task.queue.recent_workers.contains(agent);
     if let Some(worker) = caller.principal.agent.filter(has_claimed_task) {
         return Ok(worker);
     }

@@ -211,15 +211,14 @@ impl<'a> Fleet<'a> {
             .created_at(at(0))
     }
 
-    /// Returns a queued decoy. `edit` makes some facts really hold for it.
+    /// Returns a decoy that names no provider. `edit` makes some facts really hold for it.
     fn decoy(&self, number: u8, edit: impl FnOnce(&mut QueueRecord)) -> Task {
         let mut task = self
             .builder(number)
             .queued(&TaskRequest::default())
             .unwrap();
-        let record = task.queue.as_mut().unwrap();
-        fill_with_markers(record);
-        edit(record);
+        fill_with_markers(&mut task.queue);
+        edit(&mut task.queue);
         task
     }
 
@@ -374,8 +373,8 @@ pub async fn the_stall_sweep_finds_decoys_behind_paused_tasks(store: &Store) {
         fill_with_markers(&mut record);
         record.waits.paused_at = LONG_RUN.contains(&number).then(|| at(0));
         let task = Task {
-            queue: Some(record),
-            ..fleet.builder(number).direct(provider)
+            queue: record,
+            ..fleet.builder(number).for_provider(provider)
         };
         store.create_task(task, None).await.unwrap();
     }

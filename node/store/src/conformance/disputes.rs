@@ -1,13 +1,10 @@
 //! An open dispute keeps its conversation from being deleted, and a deletion keeps the right to dispute.
 
-use std::sync::Arc;
-
 use muster_protocol::agents::agent::Agent;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{ConversationId, TaskId};
 use muster_protocol::base::json::Json;
 use muster_protocol::money::ledger::LedgerAccount;
-use muster_protocol::queues::batch::Batch;
 use muster_protocol::tasks::lifecycle::event::JobEvent;
 use muster_protocol::tasks::record::payment::Payment;
 use muster_protocol::tasks::record::queue_record::QueueRecord;
@@ -16,19 +13,9 @@ use muster_protocol::tasks::refunds::PaymentAction;
 
 use super::decoys::add_turn;
 use super::ledger::{amount, credit};
+use super::transitions::{apply_event, end_task_by};
 use super::{add_agent, at, task};
-use crate::{Store, StoreResult};
-
-async fn apply(store: &Store, task: TaskId, event: JobEvent) -> StoreResult<()> {
-    let batch = Batch {
-        now: at(2_000),
-        events: vec![(task, event)],
-        ..Batch::default()
-    };
-    let mut result = store.apply_batch(Arc::new(batch)).await?;
-    result.event_results.pop().unwrap().unwrap();
-    Ok(())
-}
+use crate::Store;
 
 /// Adds a conversation whose only turn has completed, and can be disputed.
 async fn add_turn_in_review(
@@ -43,15 +30,17 @@ async fn add_turn_in_review(
     record.options.policy.review_ms = 60_000;
     record.disputes_allowed_by = Some(seller.id);
     let turn = Task {
-        queue: Some(record),
+        queue: record,
         payment: Payment::new(Some(amount("1")), None, 0, true).unwrap(),
         ..task(number, buyer, seller)
     };
     let id = turn.id;
     add_turn(store, conversation, turn).await;
 
-    let completion = JobEvent::End(TaskOutcome::completed(Json::null()), Some(seller.id));
-    apply(store, id, completion).await.unwrap();
+    let outcome = TaskOutcome::completed(Json::null());
+    end_task_by(store, id, outcome, seller.id, 2_000)
+        .await
+        .unwrap();
     (conversation, id)
 }
 
@@ -66,14 +55,16 @@ pub async fn a_dispute_blocks_a_later_deletion_and_survives_an_earlier_one(store
     }));
 
     let (conversation, turn) = Box::pin(add_turn_in_review(store, 1, &buyer, &seller)).await;
-    apply(store, turn, dispute.clone()).await.unwrap();
+    apply_event(store, turn, dispute.clone(), 2_000)
+        .await
+        .unwrap();
     let error = store.delete_conversation(conversation).await.unwrap_err();
     assert_eq!(Refusal::from(error).code, ErrorCode::ErasureBlocked);
 
     // The conversation is only marked, and the turn's content has not been erased yet.
     let (conversation, turn) = Box::pin(add_turn_in_review(store, 2, &buyer, &seller)).await;
     store.delete_conversation(conversation).await.unwrap();
-    apply(store, turn, dispute).await.unwrap();
+    apply_event(store, turn, dispute, 2_000).await.unwrap();
     store.delete_conversation(conversation).await.unwrap();
     assert!(store.task(turn).await.unwrap().is_disputed());
 }

@@ -92,7 +92,7 @@ impl<'a> Orders<'a> {
             tags: tags(),
             ..builder.queued(&TaskRequest::default()).unwrap()
         };
-        task.queue.as_mut().unwrap().retry_of = retry_of.map(id);
+        task.queue.retry_of = retry_of.map(id);
         self.store
             .queue_task(Box::new(Job::new_task(Arc::new(task))), LANE_START.0)
             .await

@@ -11,15 +11,12 @@ use muster_protocol::money::ledger::LedgerAccount;
 use muster_protocol::signing::statement::Digest;
 use muster_protocol::tasks::lifecycle::event::Signal;
 use muster_protocol::tasks::record::payment::{EscrowState, Payment};
-use muster_protocol::tasks::record::queue_record::QueueRecord;
+use muster_protocol::tasks::record::queue_record::{HandoffStage, QueueRecord};
 use muster_protocol::tasks::record::{Task, TaskOutcome, TaskStatus};
 
 use super::decoys::{add_turn, cancel};
-use super::streams::chunk;
-use super::{add_agent, agent, append, append_of, at, entropy, ledger, task};
-use crate::types::{
-    FinishTask, LockPolicy, MessageAcceptance, MessageSettlement, MessageToStore, StreamAppend,
-};
+use super::{add_agent, agent, at, begin_task, cancel_task, end_task, entropy, ledger, task};
+use crate::types::{LockPolicy, MessageAcceptance, MessageSettlement, MessageToStore};
 use crate::{Store, StoreError};
 
 const CONTEXT: &str = r#"{ "z":1.50,  "a":[1e400,"\u0000é"],"z":2 }"#;
@@ -34,10 +31,11 @@ fn handed(n: u8, price: Option<&str>) -> (MessageToStore, Task, Handoff) {
     let to = agent(2, None);
     let price = price.map(amount);
     let task = task(n, &from, &to);
-    let task = Task {
+    let mut task = Task {
         payment: Payment::new(price, None, 0, true).unwrap(),
         ..task
     };
+    task.queue.handoff = Some(HandoffStage::Offered);
 
     let id = MessageId::new(at(i64::from(n)), entropy(n));
     let message = AgentMessage {
@@ -234,6 +232,10 @@ pub async fn handoffs_are_answered_once(store: &Store) {
         Err(StoreError::Conflict)
     );
     assert_eq!(store.handoff(ids[0].message).await, Ok(accepted));
+    assert_eq!(
+        store.task(ids[0].task).await.unwrap().queue.handoff,
+        Some(HandoffStage::Accepted)
+    );
     assert_eq!(store.handoffs_to_cancel(10).await, Ok(vec![]));
 
     let declined = store
@@ -261,17 +263,7 @@ pub async fn handoffs_are_answered_once(store: &Store) {
         store.handoffs_to_cancel(10).await,
         Ok(vec![declined.message])
     );
-    let epoch = store.claim_stream(declined.task, 0, 0).await.unwrap().epoch;
-    let ending = TaskOutcome::cancelled(None);
-    let finish = FinishTask {
-        task: declined.task,
-        epoch,
-        outcome: ending,
-        by: None,
-        last_seq: 0,
-        now: at(9),
-    };
-    let task = store.finish_task(finish).await.unwrap();
+    let task = cancel_task(store, declined.task, 9).await;
     assert_eq!(
         (task.status, task.payment.escrow),
         (TaskStatus::Cancelled, EscrowState::Refunded)
@@ -284,17 +276,8 @@ pub async fn handoffs_are_answered_once(store: &Store) {
     assert_eq!(available(store, 1).await, [amount("6"), amount("4")]);
 
     // A handoff cannot be answered once its task has ended.
-    let epoch = store.claim_stream(ids[2].task, 0, 0).await.unwrap().epoch;
     let ending = TaskOutcome::completed(Json::null());
-    let finish = FinishTask {
-        task: ids[2].task,
-        epoch,
-        outcome: ending,
-        by: None,
-        last_seq: 0,
-        now: at(9),
-    };
-    store.finish_task(finish).await.unwrap();
+    end_task(store, ids[2].task, ending, 9).await.unwrap();
     for answer in [HandoffResponse::Accept, no] {
         assert_eq!(
             store.answer_handoff(ids[2].message, answer, at(10)).await,
@@ -328,13 +311,7 @@ pub async fn what_becomes_of_a_message_becomes_of_its_handoff(store: &Store) {
         .answer_handoff(accepted, HandoffResponse::Accept, at(5))
         .await
         .unwrap();
-    let task = all[2].0.task;
-    let epoch = store.claim_stream(task, 0, 0).await.unwrap().epoch;
-    let first = StreamAppend {
-        begins_task: true,
-        ..append_of(task, epoch, vec![chunk(1)])
-    };
-    append(store, first).await.unwrap();
+    begin_task(store, all[2].0.task, 5).await;
     let to = all[0].0.to;
     let settle = |id, verdict| MessageSettlement {
         id,
@@ -391,14 +368,14 @@ pub async fn a_handoff_is_erased_with_its_conversation(store: &Store) {
     let mut record = QueueRecord::for_named_provider(recipient.id, at(1), None);
     record.links.conversation = Some(conversation_id);
     let turn = Task {
-        queue: Some(record.clone()),
+        queue: record.clone(),
         ..task(1, &sender, &recipient)
     };
     add_turn(store, conversation_id, turn.clone()).await;
 
     let (message, mut child, handoff) = handed(2, None);
     record.links.ancestors = vec![turn.id];
-    child.queue = Some(record);
+    child.queue = record;
     store
         .create_handoff(message, child.clone(), handoff.clone())
         .await

@@ -12,8 +12,9 @@ use muster_protocol::tasks::hiring::HiringStatus;
 use muster_protocol::tasks::record::payment::{EscrowState, Payment};
 use muster_protocol::tasks::record::{NOBODY, Task, TaskOutcome, TaskStatus};
 
-use super::{add_agent, at, entropy, hiring, task, user};
-use crate::types::{FinishTask, PageRequest};
+use super::transitions::not_active;
+use super::{add_agent, at, end_task, entropy, hiring, task, user};
+use crate::types::PageRequest;
 use crate::{Store, StoreError, StoreResult};
 
 const PAGE: PageRequest = PageRequest {
@@ -194,20 +195,6 @@ fn priced(n: u8, client: &Agent, provider: &Agent, price: &str, fee: &str) -> Ta
     }
 }
 
-async fn finish(store: &Store, task: &Task, ending: TaskOutcome) -> StoreResult<Task> {
-    let epoch = store.claim_stream(task.id, 0, 0).await?.epoch;
-    store
-        .finish_task(FinishTask {
-            task: task.id,
-            epoch,
-            outcome: ending,
-            by: None,
-            last_seq: 0,
-            now: at(500),
-        })
-        .await
-}
-
 /// A task's price goes into escrow when the task is created, and is settled once when it ends.
 pub async fn escrows_follow_their_task(store: &Store) {
     let client = add_agent(store, 1, None).await;
@@ -244,7 +231,9 @@ pub async fn escrows_follow_their_task(store: &Store) {
             Err(StoreError::AlreadyExists)
         );
 
-        let done = finish(store, &order, ending.clone()).await.unwrap();
+        let done = end_task(store, order.id, ending.clone(), 500)
+            .await
+            .unwrap();
         assert_eq!(
             done.payment,
             Payment {
@@ -255,8 +244,8 @@ pub async fn escrows_follow_their_task(store: &Store) {
 
         assert_eq!(has(store, payer).await, both(left, "0"), "{before:?}");
         assert_eq!(has(store, payee).await, both(earned, "0"));
-        let late = finish(store, &order, TaskOutcome::cancelled(None)).await;
-        assert_eq!(late, Err(StoreError::WrongStatus(ending.status)));
+        let late = end_task(store, order.id, TaskOutcome::cancelled(None), 500).await;
+        assert_eq!(late, Err(not_active(ending.status)));
         assert_eq!(has(store, payer).await, both(left, "0"), "once");
         let account = LedgerAccount::Escrow {
             task: order.id,
@@ -374,9 +363,8 @@ pub async fn hirings_hold_or_do_not_happen(store: &Store) {
         HiringStatus::Queued
     );
     assert_eq!(has(store, payer).await, both("2", "3"));
-    finish(store, &again, TaskOutcome::failed(Json::empty_object()))
-        .await
-        .unwrap();
+    let failure = TaskOutcome::failed(Json::empty_object());
+    end_task(store, again.id, failure, 500).await.unwrap();
     let dear = Task {
         hiring: Some(id),
         ..priced(3, &client, &provider, "6", "0")
@@ -472,7 +460,7 @@ pub async fn fees_are_counted_and_taken_out(store: &Store) {
     assert_eq!(totals().await, are("0", "-10"));
     let order = priced(1, &client, &provider, "4", "0.25");
     store.create_task(order.clone(), None).await.unwrap();
-    finish(store, &order, TaskOutcome::completed(Json::null()))
+    end_task(store, order.id, TaskOutcome::completed(Json::null()), 500)
         .await
         .unwrap();
     assert_eq!(totals().await, are("0.25", "-10"));

@@ -1,12 +1,13 @@
 //! Catch-up on task events after a reconnect.
 
 use muster_protocol::agents::account::CredentialOwner;
+use muster_protocol::base::json::Json;
 use muster_protocol::tasks::notifications::{NotificationCursor, TaskChangeKind, TaskNotification};
 use muster_protocol::tasks::record::{Task, TaskOutcome};
 
+use super::transitions::{end_task_by, reassign_task};
 use super::{add_agent, at, task, user};
 use crate::Store;
-use crate::types::{FinishTask, ReassignTask};
 
 pub async fn missed_assignments_and_outcomes_are_found(store: &Store) {
     let owner = user(1);
@@ -18,31 +19,14 @@ pub async fn missed_assignments_and_outcomes_are_found(store: &Store) {
         store.create_task(task.clone(), None).await.unwrap();
     }
 
-    let finish = |n: usize, ending, by, ms| {
-        let id = tasks[n].id;
-        async move {
-            let epoch = store.claim_stream(id, 0, 0).await.unwrap().epoch;
-            store
-                .finish_task(FinishTask {
-                    task: id,
-                    epoch,
-                    outcome: ending,
-                    by,
-                    last_seq: 0,
-                    now: at(ms),
-                })
-                .await
-                .unwrap();
-        }
-    };
-    finish(0, TaskOutcome::cancelled(None), Some(client.id), 100).await;
-    finish(
-        1,
-        TaskOutcome::completed(muster_protocol::base::json::Json::null()),
-        Some(provider.id),
-        200,
-    )
-    .await;
+    let cancelled = TaskOutcome::cancelled(None);
+    end_task_by(store, tasks[0].id, cancelled, client.id, 100)
+        .await
+        .unwrap();
+    let completed = TaskOutcome::completed(Json::null());
+    end_task_by(store, tasks[1].id, completed, provider.id, 200)
+        .await
+        .unwrap();
 
     let missed = |reader, until, limit| async move {
         let (cursor, found) = store
@@ -93,19 +77,9 @@ pub async fn missed_assignments_and_outcomes_are_found(store: &Store) {
     );
 
     let other = add_agent(store, 3, None).await;
-    let task = tasks[4].id;
-    let reassign = |provider, ms| async move {
-        let epoch = store.claim_stream(task, 0, 0).await.unwrap().epoch;
-        let reassign = ReassignTask {
-            task,
-            epoch,
-            provider,
-            by: client.id,
-            now: at(ms),
-        };
-        store.reassign_task(reassign).await.unwrap();
-    };
-    reassign(other.id, 210).await;
+    reassign_task(store, &tasks[4], other.id, 210)
+        .await
+        .unwrap();
     let (_, taken) = store
         .missed_task_notifications(worker, at(205), at(0), 9)
         .await
@@ -119,7 +93,9 @@ pub async fn missed_assignments_and_outcomes_are_found(store: &Store) {
         [change]
     );
     assert_eq!(taken[0].assigned_at, Some(tasks[4].created_at));
-    reassign(provider.id, 220).await;
+    reassign_task(store, &tasks[4], provider.id, 220)
+        .await
+        .unwrap();
     let back = [change, TaskChangeKind::Assigned(at(220))].map(|change| TaskNotification {
         task: tasks[4].id,
         change,

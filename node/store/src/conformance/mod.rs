@@ -29,6 +29,7 @@ mod task_channels;
 mod tasks;
 mod teams;
 pub mod template;
+mod transitions;
 mod webhooks;
 
 use std::sync::Arc;
@@ -50,6 +51,7 @@ use muster_protocol::tasks::record::{Task, TaskMessage};
 use muster_test_postgres::Server;
 use tokio::sync::oneshot;
 
+pub use self::transitions::{begin_task, cancel_task, end_task};
 use crate::postgres::PostgresSettings;
 use crate::postgres::distribute::distribute;
 use crate::types::StreamAppend;
@@ -159,7 +161,7 @@ pub fn task(n: u8, client: &Agent, provider: &Agent) -> Task {
         ..TaskBuilder::new(TaskId::new(created_at, entropy(n)), client.id)
             .owned_by(client.owner)
             .created_at(created_at)
-            .direct(provider.id)
+            .for_provider(provider.id)
     }
 }
 
@@ -190,14 +192,12 @@ pub fn note(n: u8, from: &Agent) -> TaskMessage {
     }
 }
 
-/// Builds an append of these chunks. If they start at sequence number 1, it also starts the task.
+/// Builds an append of these chunks.
 pub fn append_of(task: TaskId, epoch: u64, chunks: Vec<Chunk>) -> StreamAppend {
-    let begins_task = chunks[0].seq == 1;
     StreamAppend {
         task,
         epoch,
         chunks,
-        begins_task,
         step_data: None,
         urgency: CommitUrgency::Urgent,
         now: at(50),
@@ -287,9 +287,9 @@ macro_rules! conformance_of {
             payments: channels_change_by_compare_and_set, what_moves_moves_with_the_channel, what_is_due_is_found,
                 channels_that_are_not_over_are_bounded;
             streams: chunks_are_appended_in_order, a_task_begins_once, old_writers_are_fenced_off, a_claim_gives_where_the_stream_stands,
-                a_claim_stands_without_a_chunk, old_owners_do_not_end_tasks, ended_tasks_take_no_chunks,
+                a_claim_stands_without_a_chunk, ended_streams_are_not_claimed, ended_tasks_take_no_chunks,
                 chunks_are_read_in_parts, keys_are_found, streams_are_purged_after_their_time,
-                appends_and_ends_are_ordered, epochs_rise_over_all_streams, streams_grow_side_by_side,
+                appends_and_claims_are_ordered, appends_and_ends_are_ordered, epochs_rise_over_all_streams, streams_grow_side_by_side,
                 keys_are_given_out_once;
             packing: a_long_stream_reads_the_same_at_every_stage, keys_are_found_beyond_those_that_are_packed;
             task_channels: channel_chunks_are_kept_once_each, channels_are_for_their_parties_while_the_task_is_active, who_has_heard_of_a_stream_is_noted,
@@ -322,7 +322,7 @@ macro_rules! conformance_of {
             queues: a_task_that_finds_a_worker_is_stored_claimed, a_stream_stored_with_its_task_is_fenced_and_purged_like_any,
                 priority_orders_tasks_within_and_across_batches, batches_at_once_claim_each_task_once,
                 ends_at_once_are_each_counted_once, an_input_is_read_only_for_a_task_that_changes,
-                a_pool_claims_its_providers_direct_tasks;
+                a_pool_claims_the_tasks_that_name_its_agent;
             stalls: a_stall_is_noted_once_and_ends_with_its_task;
             events: an_event_wakes_its_task_whichever_of_it_and_the_parking_is_first,
                 events_at_once_are_numbered_without_a_gap_and_once_for_each_key, urls_keys_and_events_follow_a_retry;

@@ -6,8 +6,8 @@ use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::json::Json;
 use muster_protocol::streams::chunk::Chunk;
 
-use super::streams::{cancel, claim, owned_task};
-use super::{append, append_of, at};
+use super::streams::{claim, owned_task};
+use super::{append, append_of, at, cancel_task};
 use crate::logs::segments::KEYED_SEQ_MAX;
 use crate::{Store, StoreError};
 
@@ -102,10 +102,7 @@ pub async fn a_long_stream_reads_the_same_at_every_stage(store: &Store) {
         epoch = claim(store, id).await;
     }
 
-    store
-        .finish_task(cancel(id, epoch, last, 60))
-        .await
-        .unwrap();
+    cancel_task(store, id, 60).await;
     check_reads(store, id, 1, last).await;
     assert_eq!(store.purge_streams(at(61), 1_000, 1_000).await, Ok(1_000));
     check_reads(store, id, 1_001, last).await;

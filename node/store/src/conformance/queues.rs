@@ -313,7 +313,7 @@ pub async fn an_input_is_read_only_for_a_task_that_changes(store: &Store) {
     );
 }
 
-pub async fn a_pool_claims_its_providers_direct_tasks(store: &Store) {
+pub async fn a_pool_claims_the_tasks_that_name_its_agent(store: &Store) {
     let queue = Queue::new(store).await;
     store
         .create_task(task(1, &queue.client, &queue.provider), None)

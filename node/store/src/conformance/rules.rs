@@ -144,7 +144,11 @@ impl World {
         let mut events = Vec::from(of_claim.map(call));
         events.extend([
             JobEvent::Claim(self.worker, None),
-            JobEvent::End(TaskOutcome::cancelled(None), None),
+            JobEvent::End {
+                outcome: TaskOutcome::cancelled(None),
+                by: None,
+                provider: None,
+            },
         ]);
 
         // The worker of an expired claim may come back.

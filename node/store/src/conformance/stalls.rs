@@ -1,11 +1,11 @@
 //! Tasks whose providers are gone.
 
 use muster_protocol::base::ids::TaskId;
-use muster_protocol::tasks::record::TaskOutcome;
 
-use super::{add_agent, at, task};
+use super::transitions::reassign_task;
+use super::{add_agent, at, cancel_task, task};
 use crate::Store;
-use crate::types::{FinishTask, ReassignTask, UnattendedTask};
+use crate::types::UnattendedTask;
 
 pub async fn a_stall_is_noted_once_and_ends_with_its_task(store: &Store) {
     let client = add_agent(store, 1, None).await;
@@ -92,28 +92,10 @@ pub async fn a_stall_is_noted_once_and_ends_with_its_task(store: &Store) {
             "a further absence"
         );
     }
-    let epoch = store.claim_stream(ids[0], 0, 0).await.unwrap().epoch;
-    let reassign = ReassignTask {
-        task: ids[0],
-        epoch,
-        provider: here.id,
-        by: client.id,
-        now: at(8_001),
-    };
-    store.reassign_task(reassign).await.unwrap();
-    let epoch = store.claim_stream(ids[1], 0, 0).await.unwrap().epoch;
-    let ending = TaskOutcome::cancelled(None);
-    store
-        .finish_task(FinishTask {
-            task: ids[1],
-            epoch,
-            outcome: ending,
-            by: None,
-            last_seq: 0,
-            now: at(8_002),
-        })
+    reassign_task(store, &task(1, &client, &gone), here.id, 8_001)
         .await
         .unwrap();
+    cancel_task(store, ids[1], 8_002).await;
     let noted = store.stalls(None, 10).await.unwrap();
     assert_eq!(
         noted.iter().map(|one| one.chunks).collect::<Vec<_>>(),

@@ -2,10 +2,9 @@
 
 use muster_protocol::agents::account::CredentialOwner;
 use muster_protocol::base::ids::{AgentId, TaskId, UserId};
-use muster_protocol::tasks::record::TaskOutcome;
 
-use super::{add_agent, at, entropy, hash, task};
-use crate::types::{FinishTask, StreamTicket};
+use super::{add_agent, at, cancel_task, entropy, hash, task};
+use crate::types::StreamTicket;
 use crate::{Store, StoreError, StoreResult};
 
 fn ticket(n: u8, owner: u8, expires_ms: i64) -> StreamTicket {
@@ -143,18 +142,8 @@ pub async fn tickets_end_a_while_after_their_task(store: &Store) {
         at(1 + 720 * HOUR_MS),
         "while the task goes on"
     );
-    let epoch = store.claim_stream(order.id, 0, 0).await.unwrap().epoch;
-    let ending = TaskOutcome::cancelled(None);
-    let finish = FinishTask {
-        task: order.id,
-        epoch,
-        outcome: ending,
-        by: None,
-        last_seq: 0,
-        now: at(500),
-    };
 
-    store.finish_task(finish).await.unwrap();
+    cancel_task(store, order.id, 500).await;
     // A returning reader gets the task's end, and may have to reconnect once more for it.
     assert_eq!(
         using(&reader, 400 + HOUR_MS).await.unwrap().expires_at,

@@ -5,11 +5,12 @@ use std::sync::Arc;
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::json::Json;
 use muster_protocol::streams::chunk::Chunk;
-use muster_protocol::tasks::record::{TaskOutcome, TaskStatus};
+use muster_protocol::tasks::record::TaskStatus;
+use muster_protocol::tasks::record::claim_kind::ClaimKind;
 use tokio::sync::oneshot;
 
-use super::{Fixture, add_agent, append, append_of, at, task};
-use crate::types::{FinishTask, StreamAppend};
+use super::{Fixture, add_agent, append, append_of, at, begin_task, cancel_task, task};
+use crate::types::StreamAppend;
 use crate::{Store, StoreError, StoreResult};
 
 pub fn chunk(seq: u64) -> Chunk {
@@ -52,6 +53,14 @@ pub async fn chunks_are_appended_in_order(store: &Store) {
     );
 
     assert_eq!(append(store, chunks_of(id, epoch, 1..=3)).await, Ok(()));
+    assert_eq!(
+        store.task(id).await.unwrap().status,
+        TaskStatus::Pending,
+        "only a batch begins a task"
+    );
+
+    // A batch that does not end the task leaves its stream open.
+    begin_task(store, id, 50).await;
     assert_eq!(store.task(id).await.unwrap().status, TaskStatus::InProgress);
     assert_eq!(append(store, chunks_of(id, epoch, 4..=5)).await, Ok(()));
     let head = store.stream_head(id, 3, 100_000).await.unwrap();
@@ -84,19 +93,17 @@ pub async fn chunks_are_appended_in_order(store: &Store) {
 
 pub async fn a_task_begins_once(store: &Store) {
     let (id, epoch) = owned_task(store).await;
-    let begin = |seq| StreamAppend {
-        begins_task: true,
-        ..chunks_of(id, epoch, seq..=seq)
-    };
+    let claim_kind = async || store.task(id).await.unwrap().claim_kind();
+    assert_eq!(claim_kind().await, ClaimKind::NotBegun);
 
-    // Both appends are queued before either is stored.
-    let (first, second) = tokio::join!(append(store, begin(1)), append(store, begin(2)));
+    // Beginning a task that has already begun is not an error, because several requests of its
+    // provider may race.
+    tokio::join!(begin_task(store, id, 50), begin_task(store, id, 50));
+    assert_eq!(append(store, chunks_of(id, epoch, 1..=2)).await, Ok(()));
+    begin_task(store, id, 51).await;
+    assert_eq!(append(store, chunks_of(id, epoch, 3..=4)).await, Ok(()));
 
-    // Starting a task that has already started is not an error, because other requests can start it
-    // too.
-    assert_eq!((first, second), (Ok(()), Ok(())));
-    assert_eq!(append(store, begin(3)).await, Ok(()));
-    assert_eq!(append(store, chunks_of(id, epoch, 4..=4)).await, Ok(()));
+    assert_eq!(claim_kind().await, ClaimKind::Unlimited(1));
     assert_eq!(store.timeline(id).await.unwrap().len(), 2);
 }
 
@@ -195,7 +202,7 @@ pub async fn a_claim_stands_without_a_chunk(store: &Store) {
         "before the first chunk"
     );
 
-    assert_eq!(store.task(id).await.unwrap().status, TaskStatus::Pending);
+    assert_eq!(store.stream_head(id, 1, 1).await.unwrap().last_seq, 0);
     append(store, chunks_of(id, new, 1..=1)).await.unwrap();
     let newest = claim(store, id).await;
     assert_eq!(
@@ -206,16 +213,9 @@ pub async fn a_claim_stands_without_a_chunk(store: &Store) {
     assert_eq!(append(store, chunks_of(id, newest, 2..=2)).await, Ok(()));
 }
 
-pub async fn old_owners_do_not_end_tasks(store: &Store) {
-    let (id, old) = owned_task(store).await;
-    let new = claim(store, id).await;
-    assert_eq!(
-        store.finish_task(cancel(id, old, 0, 60)).await.unwrap_err(),
-        StoreError::Fenced
-    );
-
-    assert_eq!(store.task(id).await.unwrap().status, TaskStatus::Pending);
-    assert!(store.finish_task(cancel(id, new, 0, 61)).await.is_ok());
+pub async fn ended_streams_are_not_claimed(store: &Store) {
+    let (id, _) = owned_task(store).await;
+    cancel_task(store, id, 61).await;
     let ended = store.claim_stream(id, 10, 100_000).await.unwrap();
     assert_eq!(
         (ended.epoch, ended.task.status),
@@ -253,10 +253,6 @@ pub async fn claims_outlive_the_store(mut fixture: Fixture) {
     );
 
     assert_eq!(
-        store.finish_task(cancel(id, old, 3, 60)).await.unwrap_err(),
-        StoreError::Fenced
-    );
-    assert_eq!(
         append(store, chunks_of(id, new, 4..=4)).await,
         Ok(()),
         "nobody has claimed it since"
@@ -271,28 +267,10 @@ pub async fn claims_outlive_the_store(mut fixture: Fixture) {
     fixture.close().await;
 }
 
-pub fn cancel(id: TaskId, epoch: u64, last_seq: u64, ms: i64) -> FinishTask {
-    FinishTask {
-        task: id,
-        epoch,
-        outcome: TaskOutcome::cancelled(None),
-        by: None,
-        last_seq,
-        now: at(ms),
-    }
-}
-
 pub async fn ended_tasks_take_no_chunks(store: &Store) {
     let (id, epoch) = owned_task(store).await;
     append(store, chunks_of(id, epoch, 1..=2)).await.unwrap();
-    let early = store.finish_task(cancel(id, epoch, 3, 60)).await;
-    assert_eq!(
-        early.unwrap_err(),
-        StoreError::Fenced,
-        "a chunk that was given out is not stored"
-    );
-
-    assert!(store.finish_task(cancel(id, epoch, 2, 60)).await.is_ok());
+    cancel_task(store, id, 60).await;
     assert_eq!(
         append(store, chunks_of(id, epoch, 3..=3)).await,
         Err(StoreError::Fenced)
@@ -351,7 +329,7 @@ pub async fn streams_are_purged_after_their_time(store: &Store) {
         "it has not ended"
     );
 
-    store.finish_task(cancel(id, epoch, 3, 60)).await.unwrap();
+    cancel_task(store, id, 60).await;
     assert_eq!(
         store.purge_streams(at(60), 10, 1_000).await,
         Ok(0),
@@ -383,8 +361,14 @@ pub async fn streams_are_purged_after_their_time(store: &Store) {
     );
 }
 
-pub async fn appends_and_ends_are_ordered(store: &Store) {
-    let (id, epoch) = owned_task(store).await;
+/// Queues 20 appends of one chunk each, and then runs `next`. Checks that the appends are answered
+/// in order, and returns their results.
+async fn queue_appends_before(
+    store: &Store,
+    id: TaskId,
+    epoch: u64,
+    next: impl AsyncFnOnce(),
+) -> Vec<StoreResult<()>> {
     let order = Arc::new(parking_lot::Mutex::new(Vec::new()));
     let mut answers = Vec::new();
     for seq in 1..=20 {
@@ -400,12 +384,42 @@ pub async fn appends_and_ends_are_ordered(store: &Store) {
         answers.push(answer);
     }
 
-    // The task is ended after the queued appends, so its stream already has all 20 chunks.
-    assert!(store.finish_task(cancel(id, epoch, 20, 60)).await.is_ok());
+    next().await;
+    let mut results = Vec::new();
     for answer in answers {
-        assert_eq!(answer.await, Ok(Ok(())));
+        results.push(answer.await.unwrap());
     }
     assert_eq!(*order.lock(), (1..=20).collect::<Vec<_>>());
+    results
+}
+
+pub async fn appends_and_claims_are_ordered(store: &Store) {
+    let (id, epoch) = owned_task(store).await;
+    // The stream is claimed after the queued appends, so it already has all 20 chunks.
+    let results = queue_appends_before(store, id, epoch, async || {
+        assert_eq!(store.claim_stream(id, 0, 0).await.unwrap().last_seq, 20);
+    })
+    .await;
+    assert!(results.iter().all(Result::is_ok), "{results:?}");
+}
+
+/// An ending may overtake queued appends. The stream then has exactly the chunks that were
+/// acknowledged.
+pub async fn appends_and_ends_are_ordered(store: &Store) {
+    let (id, epoch) = owned_task(store).await;
+    let results = queue_appends_before(store, id, epoch, async || {
+        cancel_task(store, id, 60).await;
+    })
+    .await;
+
+    let acknowledged = results.iter().take_while(|result| result.is_ok()).count();
+    for result in &results[acknowledged..] {
+        assert_eq!(*result, Err(StoreError::Fenced));
+    }
+    assert_eq!(
+        seqs(store, id, 0, 99, usize::MAX).await,
+        (1..=acknowledged as u64).collect::<Vec<_>>()
+    );
 }
 
 pub async fn epochs_rise_over_all_streams(store: &Store) {
@@ -467,13 +481,8 @@ pub async fn streams_grow_side_by_side(store: &Store) {
             (head.last_seq, head.newest_chunks),
             (last, vec![chunk(last - 1), chunk(last)])
         );
-        assert!(
-            store
-                .finish_task(cancel(*id, *epoch, last, 60))
-                .await
-                .is_ok()
-        );
 
+        cancel_task(store, *id, 60).await;
         assert_eq!(
             append(store, chunks_of(*id, *epoch, last + 1..=last + 1)).await,
             Err(StoreError::Fenced)
@@ -505,9 +514,9 @@ pub async fn keys_are_given_out_once(store: &Store) {
     );
 
     assert_eq!(
-        store.task(id).await.unwrap().status,
-        TaskStatus::Pending,
-        "what was refused begins nothing"
+        store.stream_head(id, 1, 1).await.unwrap().last_seq,
+        0,
+        "what was refused left nothing"
     );
     append(store, chunks_of(id, epoch, 1..=20)).await.unwrap();
 

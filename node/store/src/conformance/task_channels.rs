@@ -13,8 +13,9 @@ use muster_protocol::tasks::channel::{
 use muster_protocol::tasks::record::progress::{Checkpoint, Percent, TaskProgress};
 use muster_protocol::tasks::record::{Task, TaskOutcome, TaskStatus};
 
-use super::{Fixture, add_agent, at, task};
-use crate::types::{ChunkRange, CloseStream, FinishTask, ReassignTask};
+use super::transitions::{end_task_by, not_active, reassign_task};
+use super::{Fixture, add_agent, at, begin_task, task};
+use crate::types::{ChunkRange, CloseStream};
 use crate::{Store, StoreError};
 
 const BOUNDS: StreamBounds = StreamBounds {
@@ -45,7 +46,6 @@ fn put(task: &Task, direction: ChannelDirection, by: &Agent, seq: u64, text: &st
         sender: by.id,
         chunk,
         digest,
-        now: at(70),
     }
 }
 
@@ -126,11 +126,11 @@ pub async fn channel_chunks_are_kept_once_each(store: &Store) {
     );
     assert_eq!(
         state.task.status,
-        TaskStatus::InProgress,
-        "output begins a task"
+        TaskStatus::Pending,
+        "only a batch begins a task"
     );
 
-    assert_eq!(store.timeline(order.id).await.unwrap().len(), 2);
+    assert_eq!(store.timeline(order.id).await.unwrap().len(), 1);
     let by_seq = |after, nth_max| ChunkRange::BySeq {
         after,
         arrival_number_max: nth_max,
@@ -205,6 +205,8 @@ pub async fn channels_are_for_their_parties_while_the_task_is_active(store: &Sto
         take(store, wrong).await,
         vec![Err(ErrorCode::Unauthorized); 4]
     );
+
+    begin_task(store, order.id, 75).await;
     let progress = TaskProgress {
         percent: Percent::new(12.5).unwrap(),
         message: Some("a\0b".into()),
@@ -228,31 +230,16 @@ pub async fn channels_are_for_their_parties_while_the_task_is_active(store: &Sto
         (Some(progress.clone()), TaskStatus::InProgress)
     );
 
-    // A task that was started through its channel cannot be reassigned, but still accepts the first
-    // chunk of its output stream.
-    let epoch = store.claim_stream(order.id, 0, 0).await.unwrap().epoch;
-    let reassign = ReassignTask {
-        task: order.id,
-        epoch,
-        provider: stranger.id,
-        by: client.id,
-        now: at(81),
-    };
+    // A task that has begun cannot be reassigned.
     assert_eq!(
-        store.reassign_task(reassign).await,
-        Err(StoreError::WrongStatus(TaskStatus::InProgress))
+        reassign_task(store, &order, stranger.id, 81).await,
+        Err(not_active(TaskStatus::InProgress))
     );
 
     let ending = TaskOutcome::cancelled(None);
-    let finish = FinishTask {
-        task: order.id,
-        epoch,
-        outcome: ending,
-        by: Some(client.id),
-        last_seq: 0,
-        now: at(90),
-    };
-    store.finish_task(finish).await.unwrap();
+    end_task_by(store, order.id, ending, client.id, 90)
+        .await
+        .unwrap();
     assert_eq!(
         take(store, vec![put(&order, input, &client, 1, "a")]).await,
         [Err(ErrorCode::TaskNotActive)]
@@ -478,18 +465,8 @@ pub async fn channel_chunks_are_purged_after_their_time(store: &Store) {
         Ok(0),
         "the task has not ended"
     );
-    let epoch = store.claim_stream(order.id, 0, 0).await.unwrap().epoch;
     let ending = TaskOutcome::completed(Json::null());
-    let by = Some(provider.id);
-    store
-        .finish_task(FinishTask {
-            task: order.id,
-            epoch,
-            outcome: ending,
-            by,
-            last_seq: 0,
-            now: at(500),
-        })
+    end_task_by(store, order.id, ending, provider.id, 500)
         .await
         .unwrap();
 

@@ -1,41 +1,20 @@
 //! Tasks, hirings, notes.
 
-use muster_protocol::agents::agent::Agent;
+use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{HiringId, MessageId};
 use muster_protocol::base::json::Json;
-use muster_protocol::streams::chunk::Chunk;
 use muster_protocol::tasks::hiring::{Hiring, HiringStatus};
+use muster_protocol::tasks::lifecycle::event::JobEvent;
 use muster_protocol::tasks::record::{Task, TaskMessage, TaskOutcome, TaskStatus};
 
-use super::{add_agent, append, append_of, at, entropy, hiring, note, task, user};
-use crate::types::{FinishTask, HiringFilter, PageRequest, ReassignTask, TaskFilter};
-use crate::{Store, StoreError, StoreResult};
+use super::transitions::{apply_event, end_task_by, not_active, reassign_task};
+use super::{add_agent, at, begin_task, cancel_task, entropy, hiring, note, task, user};
+use crate::types::{HiringFilter, PageRequest, TaskFilter};
+use crate::{Store, StoreError};
 
-/// Ends a task as the owner of its stream does.
-async fn finish(store: &Store, task: &Task, ending: TaskOutcome) -> StoreResult<Task> {
-    let epoch = store.claim_stream(task.id, 0, 0).await?.epoch;
-    let finish = FinishTask {
-        task: task.id,
-        epoch,
-        outcome: ending,
-        by: Some(task.provider),
-        last_seq: 0,
-        now: at(500),
-    };
-    store.finish_task(finish).await
-}
-
-/// Reassigns a task, as the node that owns its stream would.
-async fn reassign(store: &Store, task: &Task, provider: &Agent, ms: i64) -> StoreResult<Task> {
-    let epoch = store.claim_stream(task.id, 0, 0).await?.epoch;
-    let reassign = ReassignTask {
-        task: task.id,
-        epoch,
-        provider: provider.id,
-        by: task.client,
-        now: at(ms),
-    };
-    store.reassign_task(reassign).await
+/// Ends a task in the name of its provider.
+async fn finish(store: &Store, task: &Task, ending: TaskOutcome) -> Result<Task, Refusal> {
+    end_task_by(store, task.id, ending, task.provider, 500).await
 }
 
 const PAGE: PageRequest = PageRequest {
@@ -65,7 +44,7 @@ pub async fn tasks_begin_and_end_once(store: &Store) {
 
     assert_eq!(store.task(pending.id).await, Ok(done));
     let late = finish(store, &pending, TaskOutcome::cancelled(None)).await;
-    assert_eq!(late, Err(StoreError::WrongStatus(TaskStatus::Completed)));
+    assert_eq!(late, Err(not_active(TaskStatus::Completed)));
     let timeline = store.timeline(pending.id).await.unwrap();
     let events: Vec<_> = timeline
         .iter()
@@ -99,28 +78,10 @@ pub async fn changes_by_a_clock_that_is_behind_are_later(store: &Store) {
         ..hiring(1, &ahead, &first.did)
     };
     store.create_task(ahead.clone(), Some(hired)).await.unwrap();
-    let moved = reassign(store, &ahead, &second, 5).await.unwrap();
-    let epoch = store.claim_stream(ahead.id, 0, 0).await.unwrap().epoch;
-    let chunk = Chunk {
-        seq: 1,
-        body: Json::from_value(&"x"),
-        idempotency_key: None,
-    };
 
-    append(store, append_of(ahead.id, epoch, vec![chunk]))
-        .await
-        .unwrap();
-    let begun = store.task(ahead.id).await.unwrap();
-    let finish = FinishTask {
-        task: ahead.id,
-        epoch,
-        outcome: TaskOutcome::cancelled(None),
-        by: None,
-        last_seq: 1,
-        now: at(500),
-    };
-
-    let ended = store.finish_task(finish).await.unwrap();
+    let moved = reassign_task(store, &ahead, second.id, 5).await.unwrap();
+    let begun = begin_task(store, ahead.id, 50).await;
+    let ended = cancel_task(store, ahead.id, 500).await;
     let times = [
         ahead.updated_at,
         moved.updated_at,
@@ -267,30 +228,25 @@ pub async fn tasks_are_reassigned_while_pending(store: &Store) {
     let second = add_agent(store, 3, None).await;
     let pending = task(1, &client, &first);
     store.create_task(pending.clone(), None).await.unwrap();
-    let stale = ReassignTask {
-        task: pending.id,
-        epoch: 0,
-        provider: second.id,
-        by: client.id,
-        now: at(4),
-    };
-
-    assert_eq!(
-        store.reassign_task(stale).await,
-        Err(StoreError::Fenced),
-        "its stream was never claimed"
-    );
-    let moved = reassign(store, &pending, &second, 5).await.unwrap();
+    let moved = reassign_task(store, &pending, second.id, 5).await.unwrap();
     assert_eq!(
         (moved.provider, moved.status),
         (second.id, TaskStatus::Pending)
     );
 
+    let stale = JobEvent::End {
+        outcome: TaskOutcome::completed(Json::null()),
+        by: Some(first.id),
+        provider: Some(first.id),
+    };
+    let refusal = apply_event(store, moved.id, stale, 6).await.unwrap_err();
+    assert_eq!(refusal.code, ErrorCode::NotFound, "it is another's now");
+
     finish(store, &moved, TaskOutcome::completed(Json::null()))
         .await
         .unwrap();
-    let late = reassign(store, &pending, &first, 6).await;
-    assert_eq!(late, Err(StoreError::WrongStatus(TaskStatus::Completed)));
+    let late = reassign_task(store, &pending, first.id, 6).await;
+    assert_eq!(late, Err(not_active(TaskStatus::Completed)));
 }
 
 pub async fn hirings_are_where_their_task_is(store: &Store) {
@@ -383,16 +339,8 @@ pub async fn hirings_are_where_their_task_is(store: &Store) {
         0
     );
 
-    // The first chunk begins the task, and the hiring is then listed under its new status.
-    let epoch = store.claim_stream(again.id, 0, 0).await.unwrap().epoch;
-    let chunk = Chunk {
-        seq: 1,
-        body: Json::from_value(&"x"),
-        idempotency_key: None,
-    };
-    append(store, append_of(again.id, epoch, vec![chunk]))
-        .await
-        .unwrap();
+    // Once the task has begun, the hiring is listed under its new status.
+    begin_task(store, again.id, 50).await;
 
     for (status, found) in [(HiringStatus::Queued, 0), (HiringStatus::InProgress, 1)] {
         for by in [
@@ -417,15 +365,10 @@ pub async fn hirings_are_where_their_task_is(store: &Store) {
         }
     }
 
-    let last = FinishTask {
-        task: again.id,
-        epoch,
-        outcome: TaskOutcome::completed(Json::null()),
-        by: Some(agent.id),
-        last_seq: 1,
-        now: at(600),
-    };
-    store.finish_task(last).await.unwrap();
+    let completed = TaskOutcome::completed(Json::null());
+    end_task_by(store, again.id, completed, agent.id, 600)
+        .await
+        .unwrap();
     assert_eq!(
         store.hiring(id).await.unwrap().status,
         HiringStatus::Completed
@@ -459,7 +402,7 @@ pub async fn hirings_follow_who_does_and_who_owns(store: &Store) {
         .await
         .unwrap();
 
-    reassign(store, &order, &second, 2).await.unwrap();
+    reassign_task(store, &order, second.id, 2).await.unwrap();
     let moved = store.hiring(id).await.unwrap();
     assert_eq!((moved.agent, &moved.agent_did), (second.id, &second.did));
     let count = |user, skip| async move {

@@ -23,8 +23,8 @@ use muster_protocol::webhooks::{
 use super::ledger::{amount, credit};
 use super::messages::dead_letter;
 use super::payments::{accepted, pending, save, step};
-use super::streams::chunk;
-use super::{add_agent, append, append_of, at, entropy, task, user};
+use super::transitions::{end_task_by, reassign_task};
+use super::{add_agent, at, begin_task, entropy, task, user};
 use crate::types::{DeliveryResult, PageRequest, WebhookScope};
 use crate::{Store, StoreError};
 
@@ -213,10 +213,7 @@ pub async fn what_happens_is_queued_for_those_it_concerns(store: &Store) {
         heard(&[(1, "task.created"), (2, "task.created")])
     );
 
-    let epoch = store.claim_stream(order.id, 10, 1_000).await.unwrap().epoch;
-    append(store, append_of(order.id, epoch, vec![chunk(1)]))
-        .await
-        .unwrap();
+    begin_task(store, order.id, 50).await;
     assert_eq!(
         drain(store).await,
         heard(&[
@@ -226,16 +223,12 @@ pub async fn what_happens_is_queued_for_those_it_concerns(store: &Store) {
         ])
     );
 
-    let finish = crate::types::FinishTask {
-        task: order.id,
-        epoch,
-        outcome: TaskOutcome::completed(Json::from_value("done")),
-        by: Some(provider.id),
-        last_seq: 1,
-        now: at(500),
+    let complete = || {
+        let outcome = TaskOutcome::completed(Json::from_value("done"));
+        end_task_by(store, order.id, outcome, provider.id, 500)
     };
-    store.finish_task(finish.clone()).await.unwrap();
-    assert!(store.finish_task(finish).await.is_err());
+    complete().await.unwrap();
+    assert!(complete().await.is_err());
     assert_eq!(
         drain(store).await,
         heard(&[(1, "task.completed"), (2, "task.completed")])
@@ -245,16 +238,9 @@ pub async fn what_happens_is_queued_for_those_it_concerns(store: &Store) {
     let given = task(3, &client, &provider);
     store.create_task(given.clone(), None).await.unwrap();
     drain(store).await;
-    let epoch = store.claim_stream(given.id, 10, 1_000).await.unwrap().epoch;
-    let to = |provider| crate::types::ReassignTask {
-        task: given.id,
-        epoch,
-        provider,
-        by: client.id,
-        now: at(550),
-    };
+    let reassign = || reassign_task(store, &given, stranger.id, 550);
 
-    store.reassign_task(to(stranger.id)).await.unwrap();
+    reassign().await.unwrap();
     assert_eq!(
         drain(store).await,
         heard(&[
@@ -264,7 +250,7 @@ pub async fn what_happens_is_queued_for_those_it_concerns(store: &Store) {
         ])
     );
 
-    store.reassign_task(to(stranger.id)).await.unwrap();
+    reassign().await.unwrap();
     assert_eq!(drain(store).await, heard(&[]), "it is the same again");
     let failed = muster_protocol::tasks::record::Task {
         status: muster_protocol::tasks::record::TaskStatus::Failed,

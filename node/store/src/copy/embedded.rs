@@ -15,7 +15,6 @@ use crate::sqlite::folder::{self, ANALYTICS_FILE, COPIED_MARKER, STORE_FILE};
 use crate::sqlite::inspect::open_read_only;
 use crate::sqlite::journal::ChunkJournal;
 use crate::sqlite::{configure, vacuum};
-use crate::tables::tasks::writes::start_streaming_tasks;
 use crate::{StoreResult, migrations};
 
 fn open(file: &Path) -> Result<SqliteConnection, SqlFailure> {
@@ -86,7 +85,7 @@ fn temporary_copy(source: &Connection) -> StoreResult<SqliteConnection> {
 fn migrated_copy(store: &SqliteConnection) -> StoreResult<SqliteConnection> {
     let database = temporary_copy(&store.lock())?;
     migrations::migrate_sqlite(&database)?;
-    let mut journal = ChunkJournal::load(&database.lock(), usize::MAX, start_streaming_tasks)?;
+    let mut journal = ChunkJournal::load(&database.lock(), usize::MAX)?;
     let tasks = journal.memtable().lock().tasks();
     for task in tasks {
         journal.flush_task(&database, task)?;

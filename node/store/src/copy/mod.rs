@@ -230,9 +230,8 @@ async fn adapt_to_dialect(target: &Sql<'_>) -> Result<(), SqlFailure> {
         .execute_batch("UPDATE meta SET value = '' WHERE key = 'origin'")
         .await?;
 
-    // Advance the counter that numbers the messages. Also add a row to `streams` for each queued
-    // task that has none, because on PostgreSQL a queued task has such a row from the moment it is
-    // created.
+    // Advance the counter that numbers the messages. Also add a row to `streams` for each open
+    // task that has none, because on PostgreSQL a task has such a row from the moment it is created.
     let statements = "SELECT setval('message_seqs', greatest((SELECT max(seq) FROM messages), expired_upto, erased_upto, 1)) FROM messages_swept;
         WITH added AS (INSERT INTO streams (task, epoch, first_seq, last_seq) SELECT id, 0, 1, 0 FROM work WHERE message IS NULL
             ON CONFLICT (task) DO NOTHING RETURNING task)

@@ -184,7 +184,7 @@ pub(super) const STORE_MIGRATIONS: &[Migration] = &[
     stopping!("90_schema_versions"),
     stopping!("91_revocations"),
     stopping!("92_turn_cleanups"),
-    stopping!("93_direct_deadlines"),
+    stopping!("93_unqueued_index"),
     stopping!("94_deleted_usage"),
     stopping!("95_event_tags"),
     stopping!("96_task_holds"),
@@ -195,6 +195,7 @@ pub(super) const STORE_MIGRATIONS: &[Migration] = &[
     rewrite("own_offers", &rewrites::queried_facts::OF_NEGOTIATIONS),
     rewrite("team_keys", &rewrites::queried_facts::OF_TEAMS),
     rewrite("agent_viewers", &rewrites::queried_facts::OF_AGENTS),
+    rewrite("direct_tasks", &rewrites::direct_tasks::REWRITE),
 ];
 
 /// Migrations of the embedded analytics database, which is a separate file.

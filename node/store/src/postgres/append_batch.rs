@@ -15,7 +15,7 @@ use muster_protocol::base::ids::TaskId;
 use super::append_transaction::{AppendRequest, AppendResults, append_all};
 use super::journal_writer::JournalWriter;
 use super::tail_cache::{TailCache, is_journalable};
-use crate::append::{AppendReply, BeginTasks};
+use crate::append::AppendReply;
 use crate::sql::Sql;
 use crate::sql::locks::LockPolicy;
 use crate::sql::postgres::pool::PooledConnection;
@@ -84,13 +84,8 @@ impl AppendBatch {
 
     /// Locks the streams' rows, and then compacts and appends. Returns the part of the batch that
     /// was skipped because of other transactions' locks.
-    pub async fn write_locked(
-        self,
-        writer: &JournalWriter,
-        locked: LockPolicy,
-        begin_tasks: BeginTasks,
-    ) -> Self {
-        let mut request = self.build_request(&writer.tails.lock(), locked, begin_tasks);
+    pub async fn write_locked(self, writer: &JournalWriter, locked: LockPolicy) -> Self {
+        let mut request = self.build_request(&writer.tails.lock(), locked);
         let written = async move {
             if !request.to_attach.is_empty() {
                 request.journal = Box::pin(writer.current()).await?;
@@ -132,12 +127,7 @@ impl AppendBatch {
         inline::scope(|| self.send_replies(results, skipped))
     }
 
-    fn build_request(
-        &self,
-        cache: &TailCache,
-        locked: LockPolicy,
-        begin_tasks: BeginTasks,
-    ) -> AppendRequest<'_> {
+    fn build_request(&self, cache: &TailCache, locked: LockPolicy) -> AppendRequest<'_> {
         let tails: HashMap<_, _> = self
             .streams
             .iter()
@@ -174,7 +164,6 @@ impl AppendBatch {
             journal: cache.current(),
             to_attach,
             locked,
-            begin_tasks,
         }
     }
 

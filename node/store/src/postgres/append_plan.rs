@@ -7,55 +7,42 @@
 use std::collections::{HashMap, HashSet};
 
 use muster_protocol::base::ids::TaskId;
-use muster_protocol::tasks::record::TaskStatus;
 
 use crate::append::head::StoredStreamHead;
 use crate::types::StreamAppend;
 use crate::{StoreError, StoreResult};
 
-pub(super) struct AppendPlan {
-    pub results: Vec<StoreResult<()>>,
-    /// The indexes of the accepted appends that also start their task.
-    pub task_starts: Vec<usize>,
-    /// The new last sequence number of each stream that grows.
-    last_seqs: HashMap<TaskId, u64>,
+/// Returns the result of each append.
+pub(super) fn plan_appends(
+    appends: &[StreamAppend],
+    heads: &HashMap<TaskId, StoredStreamHead>,
+    stored_keys: &HashSet<(TaskId, String)>,
+) -> Vec<StoreResult<()>> {
+    let mut accepted = AcceptedAppends::default();
+    appends
+        .iter()
+        .map(|append| match heads.get(&append.task) {
+            _ if append.chunks.is_empty() => Ok(()),
+            Some(head) => accepted.admit(append, head, stored_keys),
+            None => Err(StoreError::Fenced),
+        })
+        .collect()
 }
 
-impl AppendPlan {
-    pub fn new(
-        appends: &[StreamAppend],
-        heads: &HashMap<TaskId, StoredStreamHead>,
-        stored_keys: &HashSet<(TaskId, String)>,
-        unstartable_tasks: &HashMap<TaskId, TaskStatus>,
-    ) -> Self {
-        let mut plan = Self {
-            results: Vec::new(),
-            task_starts: Vec::new(),
-            last_seqs: HashMap::new(),
-        };
-        let mut keys_in_batch: HashSet<(TaskId, &str)> = HashSet::new();
-        for (index, append) in appends.iter().enumerate() {
-            let result = match (heads.get(&append.task), unstartable_tasks.get(&append.task)) {
-                _ if append.chunks.is_empty() => Ok(()),
-                (Some(_), Some(status)) if append.begins_task => {
-                    Err(StoreError::WrongStatus(*status))
-                }
-                (Some(head), _) => plan.admit(index, append, head, stored_keys, &mut keys_in_batch),
-                (None, _) => Err(StoreError::Fenced),
-            };
-            plan.results.push(result);
-        }
+/// What the batch's accepted appends have added so far.
+#[derive(Default)]
+struct AcceptedAppends<'a> {
+    /// The new last sequence number of each stream that grows.
+    last_seqs: HashMap<TaskId, u64>,
+    keys: HashSet<(TaskId, &'a str)>,
+}
 
-        plan
-    }
-
-    fn admit<'a>(
+impl<'a> AcceptedAppends<'a> {
+    fn admit(
         &mut self,
-        index: usize,
         append: &'a StreamAppend,
         head: &StoredStreamHead,
         stored_keys: &HashSet<(TaskId, String)>,
-        keys_in_batch: &mut HashSet<(TaskId, &'a str)>,
     ) -> StoreResult<()> {
         let last_seq = self
             .last_seqs
@@ -74,7 +61,7 @@ impl AppendPlan {
             .iter()
             .filter_map(|chunk| chunk.idempotency_key.as_deref())
         {
-            let is_duplicate = keys_in_batch.contains(&(append.task, key))
+            let is_duplicate = self.keys.contains(&(append.task, key))
                 || stored_keys.contains(&(append.task, key.to_owned()));
             // A duplicate key means that another node has written to the stream, so this node is no
             // longer the stream's owner.
@@ -82,11 +69,7 @@ impl AppendPlan {
                 return Err(StoreError::Fenced);
             }
         }
-        keys_in_batch.extend(keys_in_append);
-
-        if append.begins_task {
-            self.task_starts.push(index);
-        }
+        self.keys.extend(keys_in_append);
 
         self.last_seqs
             .insert(append.task, last_seq + append.chunks.len() as u64);

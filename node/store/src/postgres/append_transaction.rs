@@ -1,6 +1,6 @@
 //! The transaction that appends chunks to many streams while their rows are locked. It reads where
 //! each stream ends, decides which appends to accept, and writes them with one statement. This
-//! takes two round trips, or more if it starts a task or has to read a stream's idempotency keys.
+//! takes two round trips, or more if it has to read a stream's idempotency keys.
 //!
 //! This transaction also moves the tails of attached streams from their journal into segments and
 //! individual rows. In addition, it attaches streams to this node's current journal.
@@ -13,10 +13,10 @@ use muster_protocol::streams::chunk::Chunk;
 use tokio_postgres::types::ToSql;
 
 use super::append_batch::StreamSet;
-use super::append_plan::AppendPlan;
+use super::append_plan::plan_appends;
 use super::tail_cache::{CachedTail, KeyHashes};
+use crate::append::checkpoints;
 use crate::append::head::StoredStreamHead;
-use crate::append::{BeginTasks, checkpoints};
 use crate::logs::journals::{self, AttachedStream};
 use crate::logs::segments::{self, KEYED_SEQ_MAX, PackedChunks};
 use crate::logs::{pending_segments, rows};
@@ -40,7 +40,6 @@ pub(super) struct AppendRequest<'a> {
     pub to_attach: StreamSet,
     /// Whether to wait for streams that another transaction has locked, or to skip them.
     pub locked: LockPolicy,
-    pub begin_tasks: BeginTasks,
 }
 
 pub(super) struct AppendOutcome {
@@ -104,7 +103,7 @@ pub(super) async fn append_all(
     streams.retain(|task, _| !pending.contains(task));
 
     used_keys.extend(keys_in_segments_and_tails(sql, appends, &streams).await?);
-    let mut results = accept_appends(sql, request, &streams, &used_keys).await?;
+    let mut results = plan_appends(appends, &current_heads(&streams), &used_keys);
     let mut accepted = Vec::new();
     for (append, result) in appends.iter().zip(&mut results) {
         if pending.contains(&append.task) {
@@ -148,9 +147,7 @@ pub(super) async fn append_all(
 /// Returns the query that locks the streams' rows. All nodes lock the rows in the same order, to
 /// avoid deadlocks.
 ///
-/// With `LockPolicy::Skip`, the query skips a stream whose row is already locked. An append that
-/// starts its task has to update the task's row too. For such an append, a lock on the task's row
-/// also makes the query skip the stream.
+/// With `LockPolicy::Skip`, the query skips a stream whose row is already locked.
 const fn lock_query(locked: LockPolicy) -> &'static str {
     match locked {
         LockPolicy::Wait => {
@@ -159,7 +156,6 @@ const fn lock_query(locked: LockPolicy) -> &'static str {
         }
         LockPolicy::Skip => {
             "SELECT task, epoch, last_seq, closed, packed_bytes > 0, journal FROM streams WHERE task = ANY(?1)
-             AND (task <> ALL(?2) OR (SELECT true FROM tasks WHERE id = task FOR NO KEY UPDATE SKIP LOCKED))
              ORDER BY task FOR NO KEY UPDATE SKIP LOCKED"
         }
     }
@@ -169,17 +165,7 @@ async fn lock_streams(
     sql: &Sql<'_>,
     request: &AppendRequest<'_>,
 ) -> Result<LockedStreams, SqlFailure> {
-    let mut values = vec![Value::ids(request.streams.iter().copied())];
-    if request.locked == LockPolicy::Skip {
-        values.push(Value::ids(
-            request
-                .appends
-                .iter()
-                .filter(|append| append.begins_task)
-                .map(|append| append.task),
-        ));
-    }
-
+    let values = [Value::ids(request.streams.iter().copied())];
     let read = |row: &mut Row<'_>| {
         let task = row.take()?;
         let head = StoredStreamHead {
@@ -352,40 +338,18 @@ async fn keys_in_segments_and_tails(
     Ok(sql.pipelined(lookups).await?.concat())
 }
 
-/// Decides which appends to accept, and starts the tasks that begin with an accepted append.
-async fn accept_appends(
-    sql: &Sql<'_>,
-    request: &AppendRequest<'_>,
-    streams: &LockedStreams,
-    used_keys: &HashSet<(TaskId, String)>,
-) -> Result<Vec<StoreResult<()>>, SqlFailure> {
-    let appends = request.appends;
-    let heads: HashMap<TaskId, StoredStreamHead> = streams
+/// Returns where each stream ends, including its tail.
+fn current_heads(streams: &LockedStreams) -> HashMap<TaskId, StoredStreamHead> {
+    streams
         .iter()
         .map(|(task, stream)| {
-            (
-                *task,
-                StoredStreamHead {
-                    last_seq: stream.last_seq(),
-                    ..stream.head
-                },
-            )
+            let head = StoredStreamHead {
+                last_seq: stream.last_seq(),
+                ..stream.head
+            };
+            (*task, head)
         })
-        .collect();
-
-    let mut plan = AppendPlan::new(appends, &heads, used_keys, &HashMap::new());
-    if !plan.task_starts.is_empty() {
-        let tasks_to_start: Vec<_> = plan
-            .task_starts
-            .iter()
-            .map(|index| (appends[*index].task, appends[*index].now))
-            .collect();
-        let unstartable_tasks = (request.begin_tasks)(sql, &tasks_to_start).await?;
-        if !unstartable_tasks.is_empty() {
-            plan = AppendPlan::new(appends, &heads, used_keys, &unstartable_tasks);
-        }
-    }
-    Ok(plan.results)
+        .collect()
 }
 
 /// Builds the cache entries for the streams that are being attached to the journal.

@@ -33,7 +33,7 @@ use tokio::time::MissedTickBehavior;
 use super::append_batch::{AppendBatch, StreamSet};
 use super::journal_writer::{self, JournalWriter};
 use crate::StoreResult;
-use crate::append::{self, AppendReply, BeginTasks};
+use crate::append::{self, AppendReply};
 use crate::sql::locks::LockPolicy;
 use crate::sql::postgres::pool::PostgresPool;
 use crate::types::StreamAppend;
@@ -77,12 +77,7 @@ pub struct AppendQueue {
 
 impl AppendQueue {
     #[must_use]
-    pub fn start(
-        pool: &Arc<PostgresPool>,
-        appenders: usize,
-        limits: &Limits,
-        begin_tasks: BeginTasks,
-    ) -> Self {
+    pub fn start(pool: &Arc<PostgresPool>, appenders: usize, limits: &Limits) -> Self {
         let (queue, batches) = group_commit::queue(BatchLimits {
             waiting_max: limits.store_queue_writes_max,
             rows_max: limits.store_batch_rows_max,
@@ -96,7 +91,6 @@ impl AppendQueue {
         let dispatcher = AppendDispatcher {
             writer: writer.clone(),
             appenders,
-            begin_tasks,
             batches,
             running: JoinSet::new(),
             busy: HashMap::new(),
@@ -185,7 +179,6 @@ enum CommitKind {
 struct AppendDispatcher {
     writer: Arc<JournalWriter>,
     appenders: usize,
-    begin_tasks: BeginTasks,
     batches: BatchReceiver<AppendQueueEntry>,
     /// The running commits. Each returns the part of its batch that it did not write.
     running: JoinSet<AppendBatch>,
@@ -326,7 +319,6 @@ impl AppendDispatcher {
         }
 
         let writer = self.writer.clone();
-        let begin_tasks = self.begin_tasks;
         let streams = batch.streams.clone();
         let running = self.running.spawn(async move {
             let locked = match commit {
@@ -338,7 +330,7 @@ impl AppendDispatcher {
                     LockPolicy::Skip
                 }
             };
-            Box::pin(batch.write_locked(&writer, locked, begin_tasks)).await
+            Box::pin(batch.write_locked(&writer, locked)).await
         });
         self.busy.insert(running.id(), (commit, streams));
     }

@@ -50,7 +50,6 @@ use self::contention::LockContention;
 use self::history::{HistoryKeeper, Occasion};
 use self::indexes::FilterIndexes;
 use self::shared_calls::SharedCalls;
-use crate::append::BeginTasks;
 use crate::sql::postgres::connect::ConnectionTarget;
 pub use crate::sql::postgres::connect::PostgresSettings;
 use crate::sql::postgres::pool::{PostgresPool, SharedPoolState};
@@ -134,7 +133,6 @@ impl PostgresDatabase {
     pub(crate) async fn open(
         settings: &PostgresSettings<'_>,
         limits: &Limits,
-        begin_tasks: BeginTasks,
     ) -> StoreResult<Self> {
         let mut target = ConnectionTarget::new(settings, limits)?;
         let probed = Box::pin(probe(
@@ -212,7 +210,7 @@ impl PostgresDatabase {
             .read(|connection| async move { connection.count("SELECT 1::bigint", &[]).await })
             .await;
         connectivity.map_err(|error| error_advice::with_advice(error, &target))?;
-        let appends = AppendQueue::start(&append_pool, sizes.appenders, limits, begin_tasks);
+        let appends = AppendQueue::start(&append_pool, sizes.appenders, limits);
         let filter_indexes = FilterIndexes::new(&target, limits, settings.skips_migration);
         filter_indexes.check(&pool).await?;
 
@@ -271,12 +269,6 @@ impl PostgresDatabase {
     /// Runs a transaction, which is applied at most once.
     pub(crate) fn write(&self, statements: ErasedTransaction) -> Execution<'_> {
         write(&self.pool, statements)
-    }
-
-    /// Like [`Self::read`], but on a connection that always uses indexes ([`PlanningMode::ByKey`]).
-    /// Use this only for rare reads, because chunk appends need the same connections.
-    pub(crate) fn read_by_key(&self, statements: ErasedTransaction) -> Execution<'_> {
-        read(&self.append_pool, statements)
     }
 
     /// Performs the periodic maintenance of the database and the connections:

@@ -72,10 +72,9 @@ impl CachedTail {
 }
 
 /// Returns whether an append may be written to a journal. It must contain only small chunks, and
-/// must not start a task or save step data.
+/// must not save step data.
 pub fn is_journalable(append: &StreamAppend) -> bool {
-    !append.begins_task
-        && append.step_data.is_none()
+    append.step_data.is_none()
         && !append.chunks.is_empty()
         && append.chunks.iter().all(segments::is_packable)
 }

@@ -17,9 +17,12 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use muster_protocol::agents::account::{CredentialKind, CredentialOwner, StoredCredential};
 use muster_protocol::agents::agent::{Agent, AgentStatus};
+use muster_protocol::base::error_code::Refusal;
 use muster_protocol::base::ids::{HiringId, TaskId};
 use muster_protocol::base::json::Json;
+use muster_protocol::queues::batch::Batch;
 use muster_protocol::streams::chunk::Chunk;
+use muster_protocol::tasks::lifecycle::event::JobEvent;
 use muster_protocol::tasks::record::{Task, TaskOutcome, TaskStatus};
 use muster_test_postgres::Server;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -28,13 +31,14 @@ use tokio::net::{TcpListener, TcpStream};
 
 use super::*;
 use crate::conformance::{
-    self, add_agent, agent, append, at, credential, entropy, hash, hiring, note, task, user,
+    self, add_agent, agent, append, at, cancel_task, credential, entropy, hash, hiring, note, task,
+    user,
 };
 use crate::migrations::newest_version;
 use crate::sql::postgres::pool;
 use crate::sql::{Dialect, Value, values};
 use crate::tables::{messages, owners, webhooks};
-use crate::types::{FinishTask, ReassignTask, StreamAppend};
+use crate::types::StreamAppend;
 use crate::{SqlAnalytics, Store, StoreError};
 
 /// How long a test waits for an expected event before it fails.
@@ -96,6 +100,17 @@ fn chunk(seq: u64) -> Chunk {
 
 fn append_of(task: TaskId, epoch: u64, seqs: std::ops::RangeInclusive<u64>) -> StreamAppend {
     conformance::append_of(task, epoch, seqs.map(chunk).collect())
+}
+
+/// Applies one event in a batch of its own, and returns the task's attempt number.
+async fn apply_event(store: &Store, task: TaskId, event: JobEvent) -> Result<u32, Refusal> {
+    let batch = Batch {
+        now: at(95),
+        events: vec![(task, event)],
+        ..Batch::default()
+    };
+    let result = store.apply_batch(Arc::new(batch)).await.unwrap();
+    result.event_results[0].clone()
 }
 
 /// What a [`Proxy`] does to a COMMIT.
@@ -326,37 +341,33 @@ async fn every_write_of_tasks(store: &Store, one: &Agent, two: &Agent) -> Vec<St
 
     let epoch = store.stream_head(order(1).id, 0, 0).await.unwrap().epoch;
     let first = order(1).id;
-    let at_once = at(90);
-    let reassign = ReassignTask {
-        task: first,
-        epoch,
-        provider: one.id,
+    let reassign = |provider| JobEvent::Reassign {
+        provider,
         by: one.id,
-        now: at_once,
+        starts_over: false,
+        may_run_unclaimed: false,
     };
 
     say!(
-        store.reassign_task(reassign.clone()),
-        store.reassign_task(ReassignTask {
-            provider: two.id,
-            ..reassign
-        }),
+        apply_event(store, first, reassign(one.id)),
+        apply_event(store, first, reassign(two.id)),
         append(store, append_of(first, epoch, 1..=3)),
         append(store, append_of(first, epoch, 4..=4)),
         append(store, append_of(first, epoch, 4..=4)),
     );
 
-    let finish = |ending| FinishTask {
-        task: first,
-        epoch,
-        outcome: ending,
+    let end = |outcome| JobEvent::End {
+        outcome,
         by: Some(two.id),
-        last_seq: 4,
-        now: at(95),
+        provider: Some(two.id),
     };
     say!(
-        store.finish_task(finish(TaskOutcome::failed(Json::from_value("why")))),
-        store.finish_task(finish(TaskOutcome::completed(Json::null()))),
+        apply_event(
+            store,
+            first,
+            end(TaskOutcome::failed(Json::from_value("why")))
+        ),
+        apply_event(store, first, end(TaskOutcome::completed(Json::null()))),
         store.retry_hiring(id, order(2)),
         store.retry_hiring(id, order(3)),
         store.purge_streams(at(96), 3, 1_000),
@@ -663,20 +674,6 @@ async fn nodes_on_one_database_fence_each_other_off_and_share_bounds() {
         Err(StoreError::Fenced)
     );
 
-    let ending = TaskOutcome::cancelled(None);
-    let finish = FinishTask {
-        task: order.id,
-        epoch: old,
-        outcome: ending,
-        by: None,
-        last_seq: 2,
-        now: at(9),
-    };
-    assert_eq!(
-        here.finish_task(finish.clone()).await,
-        Err(StoreError::Fenced)
-    );
-
     assert_eq!(
         append(&there, append_of(order.id, new.epoch, 3..=3)).await,
         Ok(())
@@ -690,14 +687,16 @@ async fn nodes_on_one_database_fence_each_other_off_and_share_bounds() {
         "readers look anywhere"
     );
 
-    let finish = FinishTask {
-        epoch: new.epoch,
-        last_seq: 3,
-        ..finish
-    };
+    // A node can end a task whose stream another node owns.
+    cancel_task(&here, order.id, 9).await;
+    let ended = there.stream_head(order.id, 0, 0).await.unwrap();
     assert_eq!(
-        there.finish_task(finish).await.unwrap().status,
-        TaskStatus::Cancelled
+        (ended.task.status, ended.last_seq),
+        (TaskStatus::Cancelled, 3)
+    );
+    assert_eq!(
+        append(&there, append_of(order.id, new.epoch, 4..=4)).await,
+        Err(StoreError::Fenced)
     );
 
     // Concurrent requests to both nodes must not exceed the limit together.

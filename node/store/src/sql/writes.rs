@@ -74,13 +74,12 @@ impl<'a> CombinedWrites<'a> {
             .await
     }
 
-    /// Runs the writes together with a query that returns one row. Returns
+    /// Runs the writes together with a query that has no parameters and returns one row. Returns
     /// `None` without running the query if there is nothing to write.
     pub async fn run_with<T: Send>(
         &self,
         sql: &Sql<'_>,
         query: &str,
-        query_values: &[Value<'_>],
         read: RowDecoder<T>,
     ) -> Result<Option<T>, SqlFailure> {
         if self.statements.is_empty() {
@@ -88,12 +87,11 @@ impl<'a> CombinedWrites<'a> {
         }
         let Sql::Postgres(connection) = sql else {
             self.run_each(sql).await?;
-            return sql.optional(query, query_values, read).await;
+            return sql.optional(query, &[], read).await;
         };
 
-        let (with_clause, mut values) = self.combined(connection).await?;
-        let query = statement::renumbered(&statement::for_postgres(query), values.len());
-        values.extend_from_slice(query_values);
+        let (with_clause, values) = self.combined(connection).await?;
+        let query = statement::for_postgres(query);
         let rows = connection
             .query(
                 &format!("{with_clause} {query}"),

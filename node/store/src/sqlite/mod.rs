@@ -30,7 +30,7 @@ use self::journal::{ChunkJournal, Memtable};
 use self::readers::ReaderPool;
 use self::upgrade::SafetyCopy;
 use self::writer::{QueuedWrite, SqliteWriter, WriteReplyCallback};
-use crate::append::{AppendReply, BeginTasks};
+use crate::append::AppendReply;
 use crate::migrations::filter_indexes;
 use crate::sql::sqlite::{SqliteConnection, sql_error};
 use crate::sql::{
@@ -69,12 +69,7 @@ impl SqliteDatabase {
     /// # Errors
     /// Fails if the folder is not writable, is in use by another process or contains a newer
     /// database, or if other users can read its files.
-    pub fn open(
-        folder: &Path,
-        limits: &Limits,
-        allow_readable: bool,
-        begin_tasks: BeginTasks,
-    ) -> StoreResult<Self> {
+    pub fn open(folder: &Path, limits: &Limits, allow_readable: bool) -> StoreResult<Self> {
         let lock = folder::lock(folder)?;
         folder::protect(folder, allow_readable)?;
         let copied_marker = folder.join(folder::COPIED_MARKER);
@@ -105,11 +100,7 @@ impl SqliteDatabase {
             .pragma_update(None, "temp_store", "MEMORY")
             .map_err(sql_error)?;
         let readers = Arc::new(ReaderPool::open(&path, READERS)?);
-        let journal = ChunkJournal::load(
-            &connection.lock(),
-            limits.store_journal_bytes_max,
-            begin_tasks,
-        )?;
+        let journal = ChunkJournal::load(&connection.lock(), limits.store_journal_bytes_max)?;
 
         let memtable = journal.memtable();
         let writer = SqliteWriter::start(connection, journal, limits).map_err(|error| {

@@ -38,6 +38,14 @@ pub fn is_task_deleted(connection: &Connection, task: TaskId) -> StoreResult<boo
     Ok(!exists.map_err(sql_error)?)
 }
 
+/// Returns `false` if the task has ended or was deleted.
+pub fn is_task_open(connection: &Connection, task: TaskId) -> StoreResult<bool> {
+    connection
+        .prepare_cached("SELECT 1 FROM tasks WHERE id = ?1 AND ended_at IS NULL")
+        .and_then(|mut statement| statement.exists([task.as_bytes()]))
+        .map_err(sql_error)
+}
+
 /// Creates the stream's row when its first chunk arrives.
 pub fn create_stream(connection: &Connection, task: TaskId, epoch: u64) -> StoreResult<()> {
     connection.prepare_cached(

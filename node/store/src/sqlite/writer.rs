@@ -432,7 +432,6 @@ mod tests {
                 body: Json::from_value(&"x".repeat(bytes)),
                 idempotency_key: None,
             }],
-            begins_task: false,
             step_data: None,
             urgency: CommitUrgency::Urgent,
             now: Timestamp::default(),

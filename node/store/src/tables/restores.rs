@@ -11,6 +11,9 @@ use std::time::Duration;
 use muster_protocol::base::database_history::{CommitLoss, DatabaseHistory};
 use muster_protocol::base::ids::{ConversationId, TaskId};
 use muster_protocol::base::time::Timestamp;
+use muster_protocol::tasks::record::Task;
+use muster_protocol::tasks::record::claim_kind::ClaimKind;
+use muster_protocol::tasks::record::queue_record::HandoffStage;
 use tokio::sync::watch;
 
 use crate::postgres::PostgresDatabase;
@@ -18,7 +21,8 @@ use crate::postgres::history::{self, HistoryInspector, HistoryUpdate, Occasion, 
 use crate::sql::{Row, Sql, SqlFailure, Value, transaction, values};
 use crate::sqlite::backup::MARK_RESTORED;
 use crate::sqlite::folder::store_file_identity;
-use crate::types::{DirectTaskPage, RestoredTask};
+use crate::tables::tasks::columns::{self, WITHOUT_INPUT};
+use crate::types::{RestoredTask, UnclaimedTaskPage};
 use crate::{Backend, Store, StoreResult};
 
 const PAGE_ROWS: usize = 500;
@@ -123,42 +127,63 @@ async fn raise_conversation_versions(
     Ok(last_id)
 }
 
+/// Returns whether the task is a handoff that its recipient has neither accepted nor begun.
+fn is_only_offered(task: &Task) -> bool {
+    task.queue.handoff == Some(HandoffStage::Offered)
+}
+
 fn read_task(row: &mut Row<'_>) -> Result<RestoredTask, SqlFailure> {
+    let task = columns::read_task(row)?;
     Ok(RestoredTask {
-        id: row.take()?,
-        is_only_offered: row.take()?,
+        id: task.id,
+        is_only_offered: task.parent().is_none() && is_only_offered(&task),
     })
 }
 
 /// Returns the next page of open tasks, or nothing if the recovery has finished.
 async fn open_tasks(sql: &Sql<'_>, after: [u8; 16]) -> Result<Vec<RestoredTask>, SqlFailure> {
-    // The second column is true if the task has only been offered to another agent (a handoff),
-    // which has not accepted it yet.
     let query = format!(
-        "SELECT id, queue IS NULL AND EXISTS (SELECT 1 FROM handoffs WHERE handoffs.task = tasks.id AND accepted_at IS NULL)
-        FROM tasks WHERE status IN ('pending', 'in_progress') AND id > ?1 AND EXISTS ({SELECT_RESTORED_AT}) ORDER BY id LIMIT ?2"
+        "SELECT {}
+        FROM tasks WHERE status IN ('pending', 'in_progress') AND id > ?1 AND EXISTS ({SELECT_RESTORED_AT}) ORDER BY id LIMIT ?2",
+        *WITHOUT_INPUT
     );
     sql.many(&query, &values![after, PAGE_ROWS], read_task)
         .await
 }
 
+/// Returns whether the provider runs the task, or may begin it, without asking for a claim.
+fn runs_unclaimed(task: &Task) -> bool {
+    match task.claim_kind() {
+        ClaimKind::Unlimited(_) => true,
+        ClaimKind::NotBegun => task.queue.options.policy.may_run_unclaimed,
+        ClaimKind::Renewable => false,
+    }
+}
+
 /// Filters each page in memory, so that no statement reads all open tasks.
-async fn open_direct_tasks(
+async fn open_unclaimed_tasks(
     sql: &Sql<'_>,
     created_before: Timestamp,
     after: [u8; 16],
-) -> Result<DirectTaskPage, SqlFailure> {
-    let query = "SELECT id, queue IS NULL AND created_at < ?3
-            AND NOT EXISTS (SELECT 1 FROM handoffs WHERE handoffs.task = tasks.id AND accepted_at IS NULL)
-        FROM tasks WHERE status IN ('pending', 'in_progress') AND id > ?1 ORDER BY id LIMIT ?2";
+) -> Result<UnclaimedTaskPage, SqlFailure> {
+    let query = format!(
+        "SELECT {}, created_at < ?3
+            AND (SELECT 1 FROM work w WHERE w.id = tasks.id AND w.phase IN ('queued', 'claimed') AND w.hold_reason IS NULL) IS NOT NULL
+        FROM tasks WHERE status IN ('pending', 'in_progress') AND id > ?1 ORDER BY id LIMIT ?2",
+        *WITHOUT_INPUT
+    );
+    let read = |row: &mut Row<'_>| {
+        let task = columns::read_task(row)?;
+        let may_run: bool = row.take()?;
+        let is_match = may_run && runs_unclaimed(&task) && !is_only_offered(&task);
+        Ok((task.id, is_match))
+    };
     let rows: Vec<(TaskId, bool)> = sql
-        .many(query, &values![after, PAGE_ROWS, created_before], |row| {
-            Ok((row.take()?, row.take()?))
-        })
+        .many(&query, &values![after, PAGE_ROWS, created_before], read)
         .await?;
 
     let matching = rows.iter().filter(|(_, is_match)| *is_match);
-    Ok(DirectTaskPage {
+    Ok(UnclaimedTaskPage {
         tasks: matching.map(|(id, _)| *id).collect(),
         next_after: rows.last().map(|(id, _)| *id),
     })
@@ -353,15 +378,16 @@ impl Store {
         }
     }
 
-    /// Returns the next page of the open direct tasks that were created before a time. Handoffs
-    /// that have not been accepted are left out.
-    pub async fn open_direct_tasks(
+    /// Returns the next page of the open tasks that were created before a time, and whose providers
+    /// work without asking for a claim. Tasks that wait for something are left out, and so are
+    /// handoffs that have been neither accepted nor begun.
+    pub async fn open_unclaimed_tasks(
         &self,
         created_before: Timestamp,
         after: Option<TaskId>,
-    ) -> StoreResult<DirectTaskPage> {
+    ) -> StoreResult<UnclaimedTaskPage> {
         let after = after.map_or([0; 16], |id| *id.as_bytes());
-        let read_page = transaction!(|sql| open_direct_tasks(sql, created_before, after).await);
+        let read_page = transaction!(|sql| open_unclaimed_tasks(sql, created_before, after).await);
         self.read(read_page).await
     }
 

@@ -31,9 +31,8 @@ use std::collections::HashMap;
 use std::collections::hash_map::Entry;
 
 use muster_protocol::agents::account::CredentialOwner;
-use muster_protocol::base::ids::{AgentId, DeliveryId, WebhookId};
+use muster_protocol::base::ids::{DeliveryId, WebhookId};
 use muster_protocol::base::time::Timestamp;
-use muster_protocol::tasks::record::Task;
 use muster_protocol::webhooks::{
     DeliveryAttempt, LOGGED_ATTEMPTS_MAX, LostEvents, PENDING_PER_PARTITION_MAX, Webhook,
     WebhookAttemptOutcome, WebhookDelivery, WebhookEvent, WebhookEventSet, first_attempt_due_ms,
@@ -221,18 +220,6 @@ pub async fn delete(sql: &Sql<'_>, scope: WebhookScope, id: WebhookId) -> Result
     } else {
         Ok(removed.undelivered_events)
     }
-}
-
-/// Queues the webhook events for a reassigned task.
-pub async fn queue_reassigned(
-    sql: &Sql<'_>,
-    task: &Task,
-    previous_provider: AgentId,
-) -> Result<(), SqlFailure> {
-    queue_lazily(sql, || {
-        WebhookEvent::for_reassignment(task, previous_provider)
-    })
-    .await
 }
 
 /// Queues events, building them only if any webhook exists.

@@ -10,7 +10,7 @@ use muster_protocol::base::time::Timestamp;
 use muster_protocol::tasks::record::queue_record::QueueAudience;
 
 /// A search for capabilities. It covers the active agents that are allowed to run the client's
-/// queued tasks.
+/// tasks.
 #[derive(Clone, Debug)]
 pub struct CapabilitySearch {
     pub client: AgentId,

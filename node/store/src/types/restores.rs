@@ -7,14 +7,14 @@ use muster_protocol::base::ids::TaskId;
 #[derive(Clone, Copy, Debug)]
 pub struct RestoredTask {
     pub id: TaskId,
-    /// Whether the task was offered to an agent in a handoff, and the agent has not accepted it
-    /// yet.
+    /// Whether the task was offered to an agent in a handoff, and the agent has neither accepted nor
+    /// begun it. This is never set for a child.
     pub is_only_offered: bool,
 }
 
-/// The direct tasks (those without a queue) among one page of open tasks.
+/// The tasks among one page of open tasks whose providers work without asking for a claim.
 #[derive(Clone, Debug)]
-pub struct DirectTaskPage {
+pub struct UnclaimedTaskPage {
     pub tasks: Vec<TaskId>,
     /// The id after which the next page begins, or `None` after the last page.
     pub next_after: Option<TaskId>,

@@ -46,7 +46,7 @@ pub struct TaskSteps {
 /// in the task's output from which any worker can continue.
 #[derive(Clone, Debug, Default)]
 pub struct StepData {
-    /// For a queued task, the attempt whose claim must still be valid.
+    /// The attempt whose claim must still be valid.
     pub attempt: Option<u32>,
     /// The checkpoint of the last step.
     pub checkpoint: Option<NewCheckpoint>,
@@ -61,8 +61,6 @@ pub struct StreamAppend {
     pub epoch: u64,
     /// The chunks, with consecutive sequence numbers that start right after the last stored chunk.
     pub chunks: Vec<Chunk>,
-    /// Whether this moves the task from pending to in progress.
-    pub begins_task: bool,
     pub step_data: Option<Box<StepData>>,
     pub urgency: CommitUrgency,
     pub now: Timestamp,

@@ -1,11 +1,10 @@
-//! The filters and changes of tasks and hirings.
+//! The filters of tasks and hirings.
 
 use muster_protocol::agents::audience::Viewer;
 use muster_protocol::base::ids::{AgentId, ConversationId, HiringId, TaskId, UserId};
-use muster_protocol::base::time::Timestamp;
 use muster_protocol::tasks::bulk::BulkOperation;
 use muster_protocol::tasks::hiring::HiringStatus;
-use muster_protocol::tasks::record::{TaskOutcome, TaskStatus};
+use muster_protocol::tasks::record::TaskStatus;
 use muster_protocol::tasks::selection::CommonTaskFilters;
 
 /// How a transaction handles rows that another transaction has locked. Only PostgreSQL has row
@@ -62,31 +61,4 @@ pub struct HiringFilter {
     pub status: Option<HiringStatus>,
     /// The number of hirings to skip, starting with the newest.
     pub skip: u32,
-}
-
-/// A request to end a task.
-#[derive(Clone, Debug)]
-pub struct FinishTask {
-    pub task: TaskId,
-    /// The epoch (ownership number) under which the caller owns the task's stream.
-    pub epoch: u64,
-    pub outcome: TaskOutcome,
-    /// The agent that ended the task, if an agent did.
-    pub by: Option<AgentId>,
-    /// The last sequence number that the caller has assigned. Every chunk must be stored before the
-    /// task ends.
-    pub last_seq: u64,
-    pub now: Timestamp,
-}
-
-/// A request to change a task's provider.
-#[derive(Clone, Debug)]
-pub struct ReassignTask {
-    pub task: TaskId,
-    /// The epoch (ownership number) under which the caller owns the task's stream.
-    pub epoch: u64,
-    /// The new provider.
-    pub provider: AgentId,
-    pub by: AgentId,
-    pub now: Timestamp,
 }

@@ -1,5 +1,5 @@
 //! The deliveries of webhooks. A delivery is queued in the transaction that causes its event, such
-//! as `create_task` or `finish_task`.
+//! as `create_task` or `apply_batch`.
 
 use muster_protocol::agents::account::CredentialOwner;
 use muster_protocol::base::ids::{DeliveryId, UserId};

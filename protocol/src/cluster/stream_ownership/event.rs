@@ -100,8 +100,6 @@ pub enum OwnershipEvent<R> {
         last_seq: u64,
         result: Result<(), WriteFailure>,
     },
-    /// The store did not accept a change to the task.
-    TaskWriteFailed(WriteFailure),
     /// This node has a new record of the task, which the followers must read too.
     TaskChanged,
     /// A read of the task has finished, whether or not it succeeded.
@@ -190,7 +188,5 @@ pub struct ForwardedRequest<R> {
     /// Matches the owner's response to the request.
     pub(super) number: u64,
     pub request: StreamRequest,
-    /// Whether the request was sent to an owner, and may therefore have taken effect.
-    pub was_sent: bool,
     pub recipient: R,
 }

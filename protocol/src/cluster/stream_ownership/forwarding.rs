@@ -2,15 +2,14 @@
 //! the follower resends the requests that have no response yet. The parent module defines the
 //! terms.
 //!
-//! Resending is safe. Every forwarded chunk has an idempotency key, and a resent request to end or
-//! reassign the task is marked as a retry.
+//! Resending is safe, because every forwarded chunk has an idempotency key.
 
 use std::collections::VecDeque;
 
 use super::following::FollowerPhase;
 use super::{ForwardedRequest, OwnershipEffect, Role, StreamOwnership};
 use crate::base::error_code::ErrorCode;
-use crate::cluster::stream::{StreamPeerMessage, StreamRequest, StreamResponse};
+use crate::cluster::stream::{StreamPeerMessage, StreamRequest, StreamResponse, WireNewChunk};
 use crate::streams::witness::ChunkMark;
 
 /// The maximum number of one stream's requests that wait for a response.
@@ -45,7 +44,6 @@ impl<R> ForwardedRequests<R> {
         self.requests.push_back(ForwardedRequest {
             number: self.last_number,
             request,
-            was_sent: false,
             recipient,
         });
     }
@@ -81,20 +79,18 @@ impl<R> StreamOwnership<R> {
 
     /// Sends the requests from this index on, if an owner has confirmed the subscription.
     fn send_requests_from(&mut self, index: usize) {
-        let Role::Follower(follower) = &mut self.role else {
+        let Role::Follower(follower) = &self.role else {
             return;
         };
         let FollowerPhase::Subscribed(owner) = &follower.phase else {
             return;
         };
 
-        for forwarded in follower.requests.requests.range_mut(index..) {
+        for forwarded in follower.requests.requests.range(index..) {
             let message = StreamPeerMessage::Request {
                 number: forwarded.number,
-                again: forwarded.was_sent,
                 request: forwarded.request.clone(),
             };
-            forwarded.was_sent = true;
             self.effects.push_back(OwnershipEffect::Send {
                 to: owner.clone(),
                 number: follower.number,
@@ -113,7 +109,7 @@ impl<R> StreamOwnership<R> {
             };
 
             if let StreamResponse::Seq(seq) = response {
-                self.witness_acknowledgement(&forwarded.request, seq);
+                self.witness_acknowledgement(&forwarded.request.chunk, seq);
             }
             self.effects.push_back(OwnershipEffect::Respond {
                 recipient: forwarded.recipient,
@@ -124,10 +120,7 @@ impl<R> StreamOwnership<R> {
 
     /// Remembers an acknowledged chunk, so that this node can look for the chunk in the store after
     /// a failover. The owner may die in the failover, and then no other node may know of the chunk.
-    fn witness_acknowledgement(&mut self, request: &StreamRequest, seq: u64) {
-        let StreamRequest::Emit { chunk, .. } = request else {
-            return;
-        };
+    fn witness_acknowledgement(&mut self, chunk: &WireNewChunk, seq: u64) {
         // A request without content is not stored, and is acknowledged with another chunk's seq.
         let is_stored = !chunk.is_flush() && (!chunk.content.is_empty() || chunk.part.is_some());
         if is_stored && self.setup.are_acks_durable {

@@ -77,7 +77,7 @@ pub struct OwnershipSetup {
 pub enum StreamAccess {
     /// A local reader joins or reads.
     Read,
-    /// A chunk is appended, or the task is ended or reassigned.
+    /// A chunk is appended.
     Write,
     /// Another node asks to follow the stream, or has forwarded a request.
     Peer,
@@ -192,7 +192,6 @@ impl<R> StreamOwnership<R> {
                     Err(failure) => self.on_write_failed(failure, situation),
                 }
             }
-            OwnershipEvent::TaskWriteFailed(failure) => self.on_write_failed(failure, situation),
             OwnershipEvent::TaskChanged => self.tell_followers(&StreamPeerMessage::Changed),
             OwnershipEvent::TaskRead => self.on_task_read(),
             OwnershipEvent::Ended(stored) => self.on_ended(stored, situation),
@@ -249,7 +248,7 @@ impl<R> StreamOwnership<R> {
         matches!(self.role, Role::Owner(_))
     }
 
-    /// Returns whether this node may append chunks and change the task right now.
+    /// Returns whether this node may append chunks right now.
     #[must_use]
     pub fn may_write(&self) -> bool {
         self.is_owner() && !self.must_defer(StreamAccess::Write)

@@ -132,8 +132,7 @@ fn an_end_user_sees_no_instructions_and_only_options_of_their_own() {
         [&shown["text"], &shown["options"], &shown["context"]],
         [&json!("hi"), &Value::Null, &json!([said])]
     );
-    turn.queue.as_mut().unwrap().options_by =
-        Some(crate::tasks::record::questions::Respondent::Client);
+    turn.queue.options_by = Some(crate::tasks::record::questions::Respondent::Client);
     assert_eq!(
         value(task_for_end_user(turn).input)["options"],
         json!({ "n": 1 })

@@ -129,15 +129,9 @@ fn a_chain_with_a_damaged_or_missing_row_gives_no_state_and_is_no_base() {
 #[test]
 fn only_the_present_attempt_may_keep_a_state() {
     let [client, worker, stranger] = [1, 2, 3].map(|byte| AgentId::from_bytes([byte; 16]));
-    let mut task = TaskBuilder::new(TaskId::from_bytes([1; 16]), client).direct(worker);
-    let mut record = crate::tasks::record::queue_record::QueueRecord::for_named_provider(
-        worker,
-        task.created_at,
-        None,
-    );
-    record.attempt = 2;
-    record.recent_workers = vec![worker];
-    task.queue = Some(record);
+    let mut task = TaskBuilder::new(TaskId::from_bytes([1; 16]), client).for_provider(worker);
+    task.queue.attempt = 2;
+    task.queue.recent_workers = vec![worker];
 
     let code = |task: &Task, agent, attempt| {
         check_worker(task, agent, attempt)

@@ -41,7 +41,12 @@ fn a_turn_that_is_created_and_stopped_at_once_has_two_changes_and_only_the_secon
     let mut conversation = empty_conversation();
     let mut job = append(&mut conversation, task(1));
     apply(&mut job, JobEvent::Claim(WORKER, None));
-    apply(&mut job, JobEvent::End(TaskOutcome::cancelled(None), None));
+    let cancellation = JobEvent::End {
+        outcome: TaskOutcome::cancelled(None),
+        by: None,
+        provider: None,
+    };
+    apply(&mut job, cancellation);
     let changes = TurnChange::from_job(&job, &mut conversation, Timestamp::default());
     let shown = |change: TurnChange| {
         let version = change.version;

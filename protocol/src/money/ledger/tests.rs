@@ -29,7 +29,7 @@ fn task(price: &str, fee: &str) -> Task {
         },
         ..TaskBuilder::new(TaskId::new(at(), [9; 10]), agent(1))
             .created_at(at())
-            .direct(agent(2))
+            .for_provider(agent(2))
     }
 }
 

@@ -54,8 +54,7 @@ impl A2aTaskState {
     fn for_running_task(task: &Task) -> Self {
         // A pending task may be new, or it may be waiting to run again. If its attempt count is
         // above 0, a worker has already taken the task before, so it counts as working.
-        let was_claimed = task.status != TaskStatus::Pending
-            || task.queue.as_ref().is_some_and(|record| record.attempt > 0);
+        let was_claimed = task.status != TaskStatus::Pending || task.queue.attempt > 0;
         if was_claimed {
             Self::Working
         } else {

@@ -149,7 +149,7 @@ fn an_answer_must_name_its_question_once_the_task_has_asked_a_second_one() {
     let asking_one = task_asking(json!([approval()]));
     let asking_two = task_asking(json!([approval(), input()]));
     let mut asking_again = asking_one.clone();
-    let waits = &mut asking_again.queue.as_mut().unwrap().waits;
+    let waits = &mut asking_again.queue.waits;
     waits.answer_fingerprints.insert("first".into(), 1);
 
     assert!(is_accepted(json!({ "text": "yes" }), &asking_one));
@@ -273,7 +273,7 @@ fn a_task_has_the_status_failed_only_if_its_tries_or_its_time_ran_out() {
 
     assert_eq!(shown(&ended, failed())["status"], "completed");
     assert_eq!(shown(&ended, failed())["result"]["isError"], true);
-    ended.queue.as_mut().unwrap().is_dead_letter = true;
+    ended.queue.is_dead_letter = true;
     assert_eq!(shown(&ended, failed())["status"], "failed");
     assert_eq!(
         shown(&ended, failed())["error"],

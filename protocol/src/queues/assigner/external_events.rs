@@ -15,9 +15,7 @@ use crate::tasks::events::inbox::{EventArrival, EventDelivery};
 use crate::tasks::lifecycle::event::{JobEvent, Signal};
 
 impl Assigner<'_> {
-    /// Stores an external event, and wakes the task if it waits for that event. A direct task (a
-    /// task that bypasses the queues) never waits for events, so this function does not turn it
-    /// into a queued task.
+    /// Stores an external event, and wakes the task if it waits for that event.
     pub(super) fn deliver_external_event(
         &mut self,
         task_id: TaskId,

@@ -138,7 +138,7 @@ impl Assigner<'_> {
         for job in jobs.values_mut().filter(|job| needs_rule_slot(job)) {
             let is_limited = job
                 .task()
-                .is_some_and(|task| self.admission.rules().needs_queue(task, self.batch.now));
+                .is_some_and(|task| self.admission.rules().limits_running(task, self.batch.now));
             if !is_limited || !self.admission.has_all_counters_for(job) {
                 continue;
             }

@@ -50,13 +50,13 @@ impl Assigner<'_> {
     /// memory waits for that process. If the process is not connected, it gets time to come back.
     pub(super) fn suits_process(&self, job: &Job, process: Option<ProcessKey>) -> bool {
         let processes = &job.state.processes;
-        let Some((keeper, (task, record))) = processes.keeper.zip(job.task().zip(job.record()))
-        else {
+        let Some((keeper, task)) = processes.keeper.zip(job.task()) else {
             return !processes.excludes(process);
         };
 
         let serving = self.batch.serving;
-        let grace_ends_at = record
+        let grace_ends_at = task
+            .queue
             .available_at
             .max(serving.since)
             .plus_ms(serving.grace_ms);

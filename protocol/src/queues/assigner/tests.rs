@@ -14,7 +14,7 @@ use crate::limits::Limits;
 use crate::queues::batch::{FailoverSource, FreeWorker};
 use crate::tasks::fixture::TaskBuilder;
 use crate::tasks::lifecycle::era::NodeEvidence;
-use crate::tasks::lifecycle::event::WorkerSocket;
+use crate::tasks::lifecycle::event::{WorkerAction, WorkerSocket};
 use crate::tasks::lifecycle::job::QueueEntry;
 use crate::tasks::position::LANE_START;
 use crate::tasks::record::TaskRequest;
@@ -181,7 +181,7 @@ fn new_tasks_compete_for_few_slots_as_they_would_in_their_lane() {
             external_client: Some(customer.into()),
             ..new_job(n).task().unwrap().clone()
         };
-        task.queue.as_mut().unwrap().options.priority = priority;
+        task.queue.options.priority = priority;
         Job::new_task(Arc::new(task))
     };
 
@@ -204,22 +204,25 @@ fn new_tasks_compete_for_few_slots_as_they_would_in_their_lane() {
 }
 
 #[test]
-fn a_direct_task_joins_a_queue_only_by_its_providers_claim() {
-    let direct = |n, provider| Job::direct(TaskBuilder::new(id(n), CLIENT).direct(provider));
+fn only_its_provider_claims_a_task_that_names_one() {
+    let addressed = |n, provider| {
+        Job::from_stored_task(TaskBuilder::new(id(n), CLIENT).for_provider(provider), None)
+    };
     let claim = JobEvent::Claim(socket(0), None);
     let batch = Batch {
         events: vec![(id(1), claim.clone()), (id(2), claim)],
         ..batch(&[], 0)
     };
-    let (jobs, result) = decide(&batch, vec![direct(1, AGENT), direct(2, CLIENT)], 0);
+    let (jobs, result) = decide(&batch, vec![addressed(1, AGENT), addressed(2, CLIENT)], 0);
     assert_eq!(
         result.event_results,
         [Ok(1), Err(ErrorCode::NotFound.into())]
     );
-    let [job] = &jobs[..] else {
-        panic!("only the claimed one is written")
+    let [claimed, other] = &jobs[..] else {
+        panic!("both jobs are returned")
     };
-    assert_eq!(job.record().unwrap().recent_workers, [AGENT]);
+    assert_eq!(claimed.record().unwrap().recent_workers, [AGENT]);
+    assert!(!other.is_changed);
 }
 
 proptest! {

@@ -15,7 +15,7 @@ fn task(status: TaskStatus) -> Task {
         ended_at: Some(at(1_500)),
         ..TaskBuilder::new(TaskId::new(at(0), [0; 10]), AgentId::from_bytes([1; 16]))
             .created_at(at(0))
-            .direct(AgentId::from_bytes([2; 16]))
+            .for_provider(AgentId::from_bytes([2; 16]))
     }
 }
 

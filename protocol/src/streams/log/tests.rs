@@ -3,7 +3,7 @@
 use proptest::prelude::*;
 
 use super::*;
-use crate::streams::chunk::ChunkKind;
+use crate::streams::chunk::{ChunkClaim, ChunkKind};
 
 fn new(content: &str, key: Option<&str>) -> NewChunk {
     NewChunk {
@@ -271,4 +271,23 @@ fn a_lost_chunk_neither_restarts_an_attempt_nor_repeats_a_part_of_the_server() {
     assert_eq!(log.attempt(), 3);
     assert_eq!(log.summary().server_parts, 2);
     assert!(Chunk::is_lost(&Chunk::lost(3).body) && !Chunk::is_lost(&step.body));
+}
+
+#[test]
+fn only_the_first_attempt_may_have_plain_keys() {
+    let key = |attempt, has_plain_chunk_keys| {
+        let claim = ChunkClaim {
+            attempt,
+            resume: false,
+            is_last: false,
+        };
+        let chunk = new("a", Some("k")).with_task_claim(claim, has_plain_chunk_keys);
+        assert_eq!(chunk.claim, Some(claim));
+        chunk.idempotency_key.unwrap()
+    };
+
+    assert_eq!(key(1, true), "k");
+    assert_ne!(key(1, false), "k");
+    assert_ne!(key(2, true), "k");
+    assert_eq!(key(2, true), key(2, false));
 }

@@ -20,7 +20,7 @@ const SELLERS_COLLEAGUE: Side = side(4, 20);
 fn task(client: Side, provider: Side) -> Task {
     TaskBuilder::new(TaskId::from_bytes([9; 16]), client.agent)
         .owned_by(client.owner)
-        .direct(provider.agent)
+        .for_provider(provider.agent)
 }
 
 fn reader(side: Side) -> TaskReader {

@@ -9,7 +9,6 @@ use super::{
 };
 use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::ids::{AgentId, TaskId};
-use crate::base::time::Timestamp;
 use crate::tasks::record::{TaskAction, TaskStatus};
 
 /// A request to store one chunk.
@@ -20,7 +19,6 @@ pub struct PutChunk {
     pub sender: AgentId,
     pub chunk: ChannelChunk,
     pub digest: Checksum,
-    pub now: Timestamp,
 }
 
 /// The task fields that a store needs to validate a change to the channel.
@@ -41,20 +39,17 @@ impl ChannelTaskInfo {
         }
     }
 
-    /// Checks that the agent may write to the channel as `side`. Returns whether the write starts
-    /// the task.
+    /// Checks that the agent may write to the channel as `side`.
     ///
     /// # Errors
     /// Fails with `unauthorized` or `task_not_active`.
-    pub fn check_write(&self, agent: AgentId, side: TaskSide) -> Result<bool, Refusal> {
+    pub fn check_write(&self, agent: AgentId, side: TaskSide) -> Result<(), Refusal> {
         if !self.is_on_side(agent, side) {
             return Err(ErrorCode::Unauthorized.into());
         }
 
-        // `after(Emit)` returns the status after a write, and fails if the task has ended. Only the
-        // provider's write starts a pending task.
-        let new_status = self.status.after(TaskAction::Emit)?;
-        Ok(side == TaskSide::Provider && new_status != self.status)
+        // Fails if the task has ended.
+        self.status.after(TaskAction::Emit).map(drop)
     }
 }
 
@@ -67,8 +62,6 @@ pub struct ChannelChunkBatch {
     /// The hashes of stored chunks, for detecting duplicates. The store loads a chunk's hash only
     /// if a new chunk has the same sequence number.
     pub stored_digests: HashMap<(TaskId, ChannelDirection, u64), Checksum>,
-    /// The tasks that these chunks start, with their start times.
-    pub started_tasks: Vec<(TaskId, Timestamp)>,
     /// The streams that have new chunks.
     pub changed_streams: Vec<(TaskId, ChannelDirection)>,
 }
@@ -86,7 +79,7 @@ impl ChannelChunkBatch {
         bounds: StreamBounds,
     ) -> Result<AcceptedChunk, Refusal> {
         let unknown_task = Refusal::new(ErrorCode::Unauthorized);
-        let task = self.tasks.get_mut(&request.task).ok_or(unknown_task)?;
+        let task = self.tasks.get(&request.task).ok_or(unknown_task)?;
         let stream = (request.task, request.direction);
         let seq = request.chunk.seq;
 
@@ -102,17 +95,13 @@ impl ChannelChunkBatch {
             return Ok(AcceptedChunk::Duplicate);
         }
 
-        let starts_task = task.check_write(request.sender, request.direction.sender())?;
+        task.check_write(request.sender, request.direction.sender())?;
         let state = self.streams.entry(stream).or_default();
         let accepted =
             state.accept_chunk(seq, request.chunk.bytes.len(), matches_stored, bounds)?;
 
         self.stored_digests
             .insert((request.task, request.direction, seq), request.digest);
-        if starts_task {
-            task.status = TaskStatus::InProgress;
-            self.started_tasks.push((request.task, request.now));
-        }
         if !self.changed_streams.contains(&stream) {
             self.changed_streams.push(stream);
         }

@@ -360,7 +360,6 @@ fn agent(n: u8) -> AgentId {
 fn put(task: TaskId, direction: ChannelDirection, by: u8, seq: u64, text: &str) -> PutChunk {
     let bytes = text.as_bytes().to_vec();
     let digest = Checksum::hash_of(&bytes);
-    let now = Timestamp::from_unix_ms(1);
     PutChunk {
         task,
         direction,
@@ -371,7 +370,6 @@ fn put(task: TaskId, direction: ChannelDirection, by: u8, seq: u64, text: &str) 
             is_base64: false,
         },
         digest,
-        now,
     }
 }
 
@@ -413,7 +411,6 @@ fn each_side_sends_its_own_direction_while_the_task_is_active() {
         Ok(AcceptedChunk::New(1))
     );
 
-    assert!(batch.started_tasks.is_empty(), "input begins nothing");
     assert_eq!(
         take(&mut batch, ChannelDirection::Output, 2, 1, "a"),
         Ok(AcceptedChunk::New(1))
@@ -423,7 +420,6 @@ fn each_side_sends_its_own_direction_while_the_task_is_active() {
         Ok(AcceptedChunk::New(2))
     );
 
-    assert_eq!(batch.started_tasks.len(), 1);
     assert_eq!(
         take(&mut batch, ChannelDirection::Output, 2, 2, "b"),
         Ok(AcceptedChunk::Duplicate)

@@ -46,13 +46,12 @@ impl StoppingAttempt {
     /// Describes the attempt that a worker reports on. The worker's claim is over by then, so it is
     /// enough that the agent has worked on the task.
     pub fn reported_by(agent: AgentId, task: &Task, attempt: Option<u32>) -> Result<Self, Refusal> {
-        let record = task.queue.as_deref();
-        let has_worked = record.is_some_and(|record| record.recent_workers.contains(&agent));
+        let has_worked = task.queue.recent_workers.contains(&agent);
         if task.provider != agent && !has_worked {
             return Err(ErrorCode::NotFound.into());
         }
 
-        let newest_attempt = record.map_or(1, |record| record.attempt);
+        let newest_attempt = task.queue.attempt;
         let attempt = attempt.unwrap_or(newest_attempt);
         if attempt > newest_attempt {
             return Err(invalid_field(
@@ -127,8 +126,8 @@ impl StoppedRequest {
             }
         }
 
-        let last_attempt = task.queue.as_ref().map(|record| record.attempt);
-        if task.status.is_final() && self.attempt.or(last_attempt) == last_attempt {
+        let last_attempt = task.queue.attempt;
+        if task.status.is_final() && self.attempt.is_none_or(|attempt| attempt == last_attempt) {
             Ok(self.results)
         } else {
             Ok(Vec::new())

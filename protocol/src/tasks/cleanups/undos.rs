@@ -75,7 +75,7 @@ fn topmost_adopter(worker: &Agent, task: &Task) -> Option<TaskId> {
         return None;
     }
 
-    let links = &task.queue.as_ref()?.links;
+    let links = &task.queue.links;
     let index = links.foreign_ancestor_count.saturating_sub(1);
     links.ancestors.get(index).copied()
 }

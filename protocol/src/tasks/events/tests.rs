@@ -76,7 +76,7 @@ fn task_in(status: TaskStatus) -> Task {
     let agent = AgentId::from_bytes([1; 16]);
     Task {
         status,
-        ..TaskBuilder::new(TaskId::from_bytes([1; 16]), agent).direct(agent)
+        ..TaskBuilder::new(TaskId::from_bytes([1; 16]), agent).for_provider(agent)
     }
 }
 

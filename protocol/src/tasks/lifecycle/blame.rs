@@ -66,10 +66,7 @@ pub fn is_failure_excused(task: &Task) -> bool {
         return true;
     }
 
-    let Some(record) = &task.queue else {
-        return false;
-    };
-    let policy = record.options.policy;
+    let policy = task.queue.options.policy;
     let has_missed_clients_deadline =
         task_error.error_type == DEADLINE_EXCEEDED && policy.explicit_options.deadline;
     // If no attempt has reported an error, then all of them were lost.
@@ -104,10 +101,7 @@ pub fn lowers_reputation_between_owners(task: &Task) -> bool {
 /// provider has stalled. A client can keep any number of such tasks open.
 #[must_use]
 pub fn is_wait_excused(task: &Task, now: Timestamp) -> bool {
-    let Some(record) = &task.queue else {
-        return false;
-    };
-
+    let record = &task.queue;
     let is_delayed = record.attempt == 0 && record.available_at > now;
     is_delayed || record.input_needed || task.is_blocked() || task.open_questions().next().is_some()
 }

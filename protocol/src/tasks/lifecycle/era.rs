@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::base::database_history::{CommitLoss, DatabaseHistory};
 use crate::base::time::Timestamp;
-use crate::tasks::record::{Task, TaskStatus};
+use crate::tasks::record::TaskStatus;
 
 /// What the nodes' testimony says about the tasks that no witness has named.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -107,26 +107,13 @@ pub struct EraEntry {
 pub enum LostCommit {
     /// Something that another attempt can produce again, such as a claim, a chunk or a step record.
     Work,
-    /// Output of a provider that works without a claim.
-    DirectOutput,
+    /// Output of a provider that works without asking for a claim.
+    UnclaimedOutput,
     /// An answer, an event or a message, whose sender believes that it has arrived.
     Input,
     Cancellation,
     /// Anything or nothing. The task has no claim, and nobody can tell what it has lost.
     Unknown,
-}
-
-/// Returns whether a failover has lost an ending with the status `seen`, and the stored task does
-/// not say so yet.
-#[must_use]
-pub fn has_lost_ending(seen: TaskStatus, stored: &Task) -> bool {
-    if stored.status != TaskStatus::Completed {
-        return !stored.status.is_final();
-    }
-
-    let record = stored.queue.as_deref();
-    let is_marked = record.is_some_and(|record| record.possible_loss_at.is_some());
-    seen != TaskStatus::Completed && !is_marked
 }
 
 /// A witness's report about one task.
@@ -147,7 +134,7 @@ impl TaskLoss {
     pub fn is_overtaken_by(self, status: TaskStatus) -> bool {
         let is_irreparable = matches!(
             self.commit,
-            LostCommit::Cancellation | LostCommit::DirectOutput
+            LostCommit::Cancellation | LostCommit::UnclaimedOutput
         );
         is_irreparable && status == TaskStatus::Completed
     }

@@ -362,17 +362,21 @@ pub enum JobEvent {
         attempt: u32,
         era: u64,
     },
-    /// The provider of a direct task (one that bypasses the queues) sends its first output.
-    Start(AgentId),
-    /// Ends the task, whichever worker has claimed it. This happens when the client cancels the
-    /// task, or when the provider of a direct task finishes the task.
-    End(TaskOutcome, Option<AgentId>),
+    /// Ends the task, whichever worker has claimed it.
+    End {
+        outcome: TaskOutcome,
+        by: Option<AgentId>,
+        /// If set, the event is rejected unless the task still has this provider.
+        provider: Option<AgentId>,
+    },
     /// The client assigns the task to another provider.
     Reassign {
         provider: AgentId,
         by: AgentId,
         /// Whether the client has asked to discard the task's progress.
         starts_over: bool,
+        /// Whether the new provider is not known to ask for claims.
+        may_run_unclaimed: bool,
     },
     /// A person lets the held task continue.
     ReleaseHold,
@@ -556,6 +560,9 @@ pub enum JobEffect {
     Requeued(AgentId, ClaimEndReason, Timestamp, Option<String>),
     Reassigned {
         provider: AgentId,
+        /// Only the task knows this agent, so `Job::apply` fills it in. It is `NOBODY` if the task
+        /// had no provider.
+        former_provider: AgentId,
         by: AgentId,
         starts_over: bool,
     },

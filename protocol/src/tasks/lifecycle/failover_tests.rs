@@ -1,7 +1,7 @@
 //! A task after a database failover that may have lost commits.
 
-use super::era::{DoubtfulFailover, LostCommit, NodeEvidence, TaskLoss, has_lost_ending};
-use super::event::{JobEvent, WorkerAction, WorkerIdentity, WorkerSocket};
+use super::era::{DoubtfulFailover, LostCommit, NodeEvidence, TaskLoss};
+use super::event::{JobEvent, ProgressReport, WorkerAction, WorkerIdentity, WorkerSocket};
 use super::job::Job;
 use super::state::JobPhase;
 use crate::base::database_history::{CommitLoss, DatabaseHistory};
@@ -134,7 +134,7 @@ fn is_stream_in_doubt(job: &Job, evidence: NodeEvidence) -> bool {
 fn a_stream_is_in_doubt_unless_a_witness_vouches_for_it() {
     use NodeEvidence::{Awaited, Complete, LossPossible};
 
-    let mut unverified = direct(TaskStatus::InProgress);
+    let mut unverified = unclaimed(TaskStatus::InProgress);
     assert!(!is_stream_in_doubt(&unverified, Complete));
     assert!(is_stream_in_doubt(&unverified, LossPossible));
     apply(&mut unverified, LossPossible, &complete(REST)).unwrap_err();
@@ -155,7 +155,7 @@ fn a_stream_is_in_doubt_unless_a_witness_vouches_for_it() {
 }
 
 #[test]
-fn a_direct_stream_is_in_doubt_only_if_it_was_open_during_the_failover() {
+fn a_stream_is_in_doubt_only_if_it_was_open_during_the_failover() {
     let failover = DoubtfulFailover {
         era: ERA,
         evidence: NodeEvidence::LossPossible,
@@ -168,7 +168,7 @@ fn a_direct_stream_is_in_doubt_only_if_it_was_open_during_the_failover() {
         (1_500, None, false),
     ] {
         let builder = TaskBuilder::new(TaskId::from_bytes([3; 16]), AgentId::from_bytes([2; 16]));
-        let mut task = builder.created_at(at(created_ms)).direct(AGENT);
+        let mut task = builder.created_at(at(created_ms)).for_provider(AGENT);
         if let Some(ended_ms) = ended_ms {
             task.status = TaskStatus::Cancelled;
             task.ended_at = Some(at(ended_ms));
@@ -229,39 +229,80 @@ fn a_task_is_held_whatever_it_has_lost_and_however_few_tries_it_has() {
     }
 }
 
-/// Returns a direct task that has just received its queue record.
-fn direct(status: TaskStatus) -> Job {
-    let mut task = queued(1).task().unwrap().clone();
-    task.queue = None;
-    task.provider = AGENT;
-    task.status = status;
+fn renewal() -> JobEvent {
+    JobEvent::WorkerCall(REST, None, WorkerAction::Renew(ProgressReport::default()))
+}
 
-    let mut job = Job::direct(task);
-    job.enter_era(Some(DoubtfulFailover {
-        era: ERA,
-        evidence: NodeEvidence::Awaited,
-    }));
-    job.enqueue();
+/// Returns a task whose provider has reached this status at 100 ms, without asking for a claim.
+fn unclaimed(status: TaskStatus) -> Job {
+    let builder = TaskBuilder::new(TaskId::from_bytes([3; 16]), AgentId::from_bytes([2; 16]));
+    let mut task = builder.for_provider(AGENT);
+    task.queue.options.policy.may_run_unclaimed = true;
+
+    let mut job = Job::from_stored_task(task, None);
+    if status != TaskStatus::Pending {
+        job.apply(&renewal(), at(100), 0).unwrap();
+    }
+    if status == TaskStatus::Completed {
+        job.apply(&complete(REST), at(100), 0).unwrap();
+    }
     job
 }
 
 #[test]
 fn a_completion_that_overtakes_a_lost_cancellation_is_marked() {
-    let mut job = direct(TaskStatus::Completed);
-    let is_lost = |seen, job: &Job| has_lost_ending(seen, job.task().unwrap());
+    let mut job = unclaimed(TaskStatus::Completed);
     report(&mut job, LostCommit::Work, 1, None);
-    assert!(is_lost(TaskStatus::Cancelled, &job));
-    assert!(!is_lost(TaskStatus::Completed, &job));
+    assert!(job.task().unwrap().view().possible_loss_at.is_none());
 
     report(&mut job, LostCommit::Cancellation, 0, None);
     let task = job.task().unwrap();
     assert_eq!(task.status, TaskStatus::Completed);
     assert!(task.view().possible_loss_at.is_some());
-    assert!(!is_lost(TaskStatus::Cancelled, &job));
 }
 
 #[test]
-fn a_direct_task_without_a_witness_fails_or_is_held() {
+fn lost_work_fails_a_task_only_if_its_provider_had_begun() {
+    for (lost_attempt, has_failed) in [(1, true), (0, false)] {
+        let mut job = unclaimed(TaskStatus::Pending);
+        report(&mut job, LostCommit::Work, lost_attempt, None);
+        assert_eq!(has_failed_clearly(&job), has_failed);
+    }
+}
+
+#[test]
+fn a_provider_that_writes_again_does_not_hide_a_lost_start() {
+    use NodeEvidence::{Awaited, Complete, LossCertain};
+
+    for (evidence, has_failed) in [(LossCertain, true), (Complete, false)] {
+        let mut job = unclaimed(TaskStatus::Pending);
+        apply(&mut job, Awaited, &renewal()).unwrap();
+        assert!(is_stream_in_doubt(&job, Awaited));
+
+        let result = apply(&mut job, evidence, &complete(REST));
+        assert_eq!(result.is_err(), has_failed);
+        assert_eq!(has_failed_clearly(&job), has_failed);
+    }
+}
+
+#[test]
+fn a_provider_that_completes_at_once_does_not_hide_a_lost_start() {
+    use NodeEvidence::{Awaited, Complete, LossPossible};
+    let completion = JobEvent::WorkerCall(REST, None, WorkerAction::Complete(Json::null()));
+
+    for (evidence, is_doubted) in [(Awaited, true), (LossPossible, true), (Complete, false)] {
+        let mut job = unclaimed(TaskStatus::Pending);
+        apply(&mut job, evidence, &completion).unwrap();
+
+        let task = job.task().unwrap();
+        assert_eq!(task.status, TaskStatus::Completed);
+        assert_eq!(task.queue.possible_loss_at.is_some(), is_doubted);
+        assert_eq!(is_stream_in_doubt(&job, evidence), is_doubted);
+    }
+}
+
+#[test]
+fn an_unclaimed_task_without_a_witness_fails_or_is_held() {
     use NodeEvidence::{LossCertain, LossPossible};
     use TaskStatus::{Failed, InProgress, Pending};
     let unknown = JobEvent::CommitLost(TaskLoss {
@@ -275,7 +316,7 @@ fn a_direct_task_without_a_witness_fails_or_is_held() {
         (InProgress, LossPossible, InProgress),
         (Pending, LossCertain, Pending),
     ] {
-        let mut job = direct(status);
+        let mut job = unclaimed(status);
         apply(&mut job, evidence, &unknown).unwrap();
 
         let task = job.task().unwrap();

@@ -38,10 +38,7 @@ pub fn timeline_events(job: &Job) -> Vec<TimelineEvent> {
     let mut events = Vec::new();
     if let Some(created) = &job.as_created {
         let at = task.created_at;
-        let is_delayed = created
-            .queue
-            .as_ref()
-            .is_some_and(|record| record.available_at > at);
+        let is_delayed = created.queue.available_at > at;
         // A task that is blocked from the start is waiting for an earlier task to end. Such a task
         // is either a cleanup or a turn of a conversation, because only those two kinds of task run
         // one after another.
@@ -133,10 +130,7 @@ pub fn timeline_events(job: &Job) -> Vec<TimelineEvent> {
         let message =
             message.map(|text| truncate_middle(text, MESSAGE_CHARS_MAX).replace('\0', " "));
         let worker_name = match effect {
-            JobEffect::Claimed(_) => job
-                .record()
-                .and_then(|record| record.last_worker())
-                .map(|worker| worker.name.clone()),
+            JobEffect::Claimed(_) => task.queue.last_worker().map(|worker| worker.name.clone()),
             _ => None,
         };
 
@@ -206,21 +200,12 @@ pub fn outcome_counts(jobs: &[Job]) -> BTreeMap<AgentId, NewOutcomes> {
     for job in jobs {
         let Some(task) = job.task() else { continue };
         for effect in &job.effects {
-            let JobEffect::Ended(outcome, ended_by) = effect else {
+            // An outcome counts only if the worker itself reported it. Otherwise, a client could ruin
+            // a worker's reputation by submitting tasks with very short deadlines.
+            let JobEffect::Ended(outcome, Some(agent)) = effect else {
                 continue;
             };
-
-            // For a queued task, an outcome counts only if the worker itself reported it.
-            // Otherwise, a client could ruin a worker's reputation by submitting tasks with very
-            // short deadlines.
-            let responsible_agent = if job.is_direct() {
-                Some(task.provider)
-            } else {
-                *ended_by
-            };
-            let Some(agent) = responsible_agent else {
-                continue;
-            };
+            let agent = *agent;
 
             match outcome.status {
                 // A task does not count if the agent is also its client. Otherwise, an agent could

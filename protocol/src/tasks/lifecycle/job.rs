@@ -36,9 +36,7 @@ use crate::tasks::record::links::TaskLinks;
 use crate::tasks::record::policy::JobPolicy;
 use crate::tasks::record::progress::{Checkpoint, Percent, TaskProgress};
 use crate::tasks::record::questions::TaskQuestion;
-use crate::tasks::record::queue_record::{
-    HandoffStage, Lane, QueueAudience, QueueRecord, ReplayRequirements,
-};
+use crate::tasks::record::queue_record::{HandoffStage, Lane, QueueAudience, QueueRecord};
 use crate::tasks::record::{NOBODY, Task, TaskAction, TaskStatus};
 use crate::tasks::steps::retry::InheritedRecords;
 
@@ -71,8 +69,6 @@ pub struct QueueEntry {
 /// Whether a job has a row in the queue table.
 #[derive(Clone, Debug)]
 pub enum QueuePlacement {
-    /// A direct task, which is in no queue.
-    Direct,
     /// The job has no row, because it is new to its queue or has ended.
     Absent {
         owner: [u8; 16],
@@ -134,9 +130,6 @@ pub struct Job {
     pub has_rule_budget: bool,
     /// Whether the transaction found that every rule that applies to the task has budget left.
     pub are_rule_budgets_unspent: bool,
-    /// Whether the task is an accepted handoff. In a *handoff*, one agent offers a task directly to
-    /// another agent, which must accept it.
-    pub is_accepted_handoff: bool,
     /// Whether the job's new claim belongs to a different worker process than its previous claim.
     pub has_changed_worker: bool,
     /// Set if the stored attempt's claim was taken from its worker, or given back.
@@ -177,7 +170,6 @@ impl Job {
             conversation_name: None,
             has_rule_budget: false,
             are_rule_budgets_unspent: false,
-            is_accepted_handoff: false,
             has_changed_worker: false,
             interruption: None,
             failover: None,
@@ -230,10 +222,7 @@ impl Job {
     /// Creates the job for a stored task, given its row in the queue table if it has one.
     #[must_use]
     pub fn from_stored_task(task: Task, mut entry: Option<QueueEntry>) -> Self {
-        let Some(record) = task.queue.as_deref() else {
-            return Self::direct(task);
-        };
-
+        let record = &task.queue;
         let is_delayed = record.available_at > task.created_at;
         let first_phase = if is_delayed {
             JobPhase::Delayed(record.available_at)
@@ -255,9 +244,8 @@ impl Job {
         };
 
         // The task's record says that the task has ended, but the queue state does not. Trust the
-        // record, and update the state to match. The two can differ if the queue row was already
-        // deleted. They can also differ if a request ended the task outside the queue just as a
-        // worker was claiming the task.
+        // record, and update the state to match. The two differ if the queue row was already
+        // deleted, or if the task was created as failed.
         if task.status.is_final() && !state.status().is_final() {
             state.phase = JobPhase::Ended(task.status);
             state.attempt = record.attempt;
@@ -291,80 +279,6 @@ impl Job {
         }
     }
 
-    /// Creates the job for a direct task, which is a task that bypasses the queues. Such a task has
-    /// no stored queue state, so the job's state is derived from the task's status.
-    #[must_use]
-    pub fn direct(task: Task) -> Self {
-        let mut state = JobState::new(
-            JobPolicy {
-                has_named_provider: true,
-                ..JobPolicy::default()
-            },
-            JobPhase::Queued,
-        );
-
-        if task.status != TaskStatus::Pending {
-            state.phase = if task.status.is_final() {
-                JobPhase::Ended(task.status)
-            } else {
-                JobPhase::Claimed
-            };
-            state.attempt = 1;
-            state.claim = Some(JobClaim::new(
-                task.provider,
-                None,
-                ClaimLiveness::Unlimited,
-                task.updated_at,
-            ));
-        }
-
-        let lane = *task.provider.as_bytes();
-        let input_bytes = task.input_bytes();
-        Self {
-            input_bytes,
-            ..Self::new(
-                task.id,
-                lane,
-                state,
-                JobSubject::Task(Box::new(task)),
-                QueuePlacement::Direct,
-            )
-        }
-    }
-
-    #[must_use]
-    pub const fn is_direct(&self) -> bool {
-        matches!(self.placement, QueuePlacement::Direct)
-    }
-
-    /// Converts a direct task into a queued task in its provider's lane.
-    pub fn enqueue(&mut self) {
-        let JobSubject::Task(task) = &mut self.subject else {
-            return;
-        };
-
-        let record = task.queue.insert(QueueRecord::for_named_provider(
-            task.provider,
-            task.created_at,
-            task.direct_deadline_at,
-        ));
-        self.state.policy.deadline_at = task.direct_deadline_at;
-        record.attempt = self.state.attempt;
-        if task.status == TaskStatus::InProgress {
-            record.unclaimed_attempt = Some(record.attempt);
-        }
-        record.handoff = self.is_accepted_handoff.then_some(HandoffStage::Accepted);
-        record.replay = self
-            .state
-            .completed_steps
-            .map(|_| ReplayRequirements::default());
-        self.placement = QueuePlacement::Absent {
-            owner: position::owner_of(task),
-            position: None,
-        };
-        self.is_changed = true;
-    }
-
     /// Adds a new task to a conversation. If `must_wait` is set, the task cannot be claimed until
     /// the earlier turns have ended.
     pub(crate) fn make_turn(
@@ -376,9 +290,7 @@ impl Job {
         let JobSubject::Task(task) = &mut self.subject else {
             return;
         };
-        let Some(record) = &mut task.queue else {
-            return;
-        };
+        let record = &mut task.queue;
 
         record.links = TaskLinks {
             conversation: Some(conversation),
@@ -396,9 +308,7 @@ impl Job {
         let JobSubject::Task(task) = &mut self.subject else {
             return;
         };
-        let Some(record) = &mut task.queue else {
-            return;
-        };
+        let record = &mut task.queue;
 
         if must_wait && !task.status.is_final() {
             record.waits.is_blocked = true;
@@ -469,10 +379,10 @@ impl Job {
         }
     }
 
-    /// Returns the task's queue record.
+    /// Returns the task's queue record, or `None` if the job is a realtime message.
     #[must_use]
     pub fn record(&self) -> Option<&QueueRecord> {
-        self.task()?.queue.as_deref()
+        self.task().map(|task| &*task.queue)
     }
 
     /// Notes how the task was found, if this is the first transaction to load it after a failover
@@ -513,13 +423,27 @@ impl Job {
         self.state.era?.possible_loss_at
     }
 
+    /// Returns whether a failover may have lost the commit in which the provider began the task
+    /// without asking for a claim. A handoff is left out, because it may have been accepted only
+    /// after the failover.
+    fn may_have_lost_start(&self) -> bool {
+        let Some((failover, record)) = self.failover.zip(self.record()) else {
+            return false;
+        };
+
+        self.state.has_unsettled_era()
+            && self.state.attempt == 0
+            && self.state.policy.may_run_unclaimed
+            && record.handoff.is_none()
+            && record.available_at < failover.noticed_at()
+    }
+
     /// Marks a completed task, which would have been stopped if a loss had been reported earlier.
     fn note_late_loss(&mut self, now: Timestamp) {
         if let JobSubject::Task(task) = &mut self.subject
-            && let Some(record) = &mut task.queue
-            && record.possible_loss_at.is_none()
+            && task.queue.possible_loss_at.is_none()
         {
-            record.possible_loss_at = Some(now);
+            task.queue.possible_loss_at = Some(now);
             self.update_task(&[], now);
         }
     }
@@ -535,10 +459,12 @@ impl Job {
             return self.apply_payment_action(action, now);
         }
 
-        if let Some((task, record)) = self.task().zip(self.record()) {
+        if let Some(task) = self.task() {
+            let record = &task.queue;
             match event {
                 JobEvent::WorkerCall(worker, ..)
                     if worker.agent == task.client
+                        && worker.agent != task.provider
                         && !task.may_run_on_own_client()
                         && !record.recent_workers.contains(&worker.agent) =>
                 {
@@ -554,6 +480,12 @@ impl Job {
                     task.check_charge(request.charged.unwrap_or_default())?
                 }
                 JobEvent::OutputRejected(agent, _) if *agent != task.provider => {
+                    return Err(ErrorCode::NotFound.into());
+                }
+                JobEvent::End {
+                    provider: Some(provider),
+                    ..
+                } if *provider != task.provider => {
                     return Err(ErrorCode::NotFound.into());
                 }
                 JobEvent::AddChild { by, .. } if *by != task.provider => {
@@ -624,6 +556,7 @@ impl Job {
         let liveness_before = claim_liveness(&self.state);
         let attempt_before = self.stored_attempt();
         let attempt_number_before = self.state.attempt;
+        let may_have_lost_start = self.may_have_lost_start();
 
         // Mix in the job's id, so that jobs which fail in the same transaction are retried at
         // different times.
@@ -640,19 +573,49 @@ impl Job {
         if matches!(event, JobEvent::WorkerCall(..) | JobEvent::AddChild { .. })
             && self.state.attempt > attempt_number_before
             && let JobSubject::Task(task) = &mut self.subject
-            && let Some(record) = &mut task.queue
         {
-            record.unclaimed_attempt = Some(self.state.attempt);
+            task.queue.unclaimed_attempt = Some(self.state.attempt);
+            // The provider may be continuing a lost attempt, so its new claim proves nothing.
+            if may_have_lost_start {
+                self.state.unsettle_era();
+            }
+        }
+
+        // A completed task is never checked again, so it must keep the doubt about its start.
+        if may_have_lost_start
+            && self.state.status() == TaskStatus::Completed
+            && let Some(failover) = self.failover
+            && let JobSubject::Task(task) = &mut self.subject
+            && failover.may_hide_loss(task.created_at)
+        {
+            task.queue.possible_loss_at = Some(failover.noticed_at());
         }
 
         self.store_warnings(&mut effects);
+        self.note_former_provider(&mut effects);
         if !effects.is_empty() || self.is_record_outdated() {
             self.update_task(&effects, now);
             self.update_record(&effects);
         }
+        if liveness_before.is_none_or(|(socket, _)| socket.is_none()) {
+            self.reopen_if_requeued(&effects);
+        }
 
         self.effects.extend(effects);
         result
+    }
+
+    /// Returns a requeued task to `pending` if its provider may have no worker that would take it
+    /// from the queue. The provider is then told of the task again.
+    fn reopen_if_requeued(&mut self, effects: &[JobEffect]) {
+        let is_requeued = |effect: &JobEffect| matches!(effect, JobEffect::Requeued(..));
+        if self.state.policy.may_run_unclaimed
+            && self.state.status() == TaskStatus::Pending
+            && effects.iter().any(is_requeued)
+            && let JobSubject::Task(task) = &mut self.subject
+        {
+            task.status = TaskStatus::Pending;
+        }
     }
 
     /// Returns whether the state has changes that must be copied to the queue record. Checking the
@@ -663,7 +626,9 @@ impl Job {
         };
 
         let state = &self.state;
+        let is_open = !state.status().is_final();
         record.input_needed != state.input_needed
+            || is_open && record.has_unlimited_claim != state.has_unlimited_claim()
             || record.waits != state.waits
             || state
                 .restored_at
@@ -737,21 +702,21 @@ impl Job {
     }
 
     fn update_record(&mut self, effects: &[JobEffect]) {
-        if self.is_direct() {
-            return;
-        }
         let possible_loss_at = self.possible_loss_at();
         let JobSubject::Task(task) = &mut self.subject else {
             return;
         };
-        let Some(record) = &mut task.queue else {
-            return;
-        };
+        let record = &mut task.queue;
 
         // The state of a task that ended earlier may have been rebuilt without its failed attempts.
         let is_ending = |effect: &JobEffect| matches!(effect, JobEffect::Ended(..));
         if !task.status.is_final() || effects.iter().any(is_ending) {
             record.tries = self.state.tries_used();
+        }
+
+        // An ended task keeps the value that it had while it was open.
+        if !task.status.is_final() {
+            record.has_unlimited_claim = self.state.has_unlimited_claim();
         }
 
         record.attempt = self.state.attempt;

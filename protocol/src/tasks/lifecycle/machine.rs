@@ -47,12 +47,12 @@ pub use self::worker_calls::GRACE_MS;
 use self::worker_calls::IncomingCall;
 use super::era::DoubtfulFailover;
 use super::event::{ClaimEndReason, JobEffect, JobEvent, Signal, WorkerAction, WorkerIdentity};
-use super::state::{ClaimLiveness, JobClaim, JobPhase, JobState};
+use super::state::{JobClaim, JobPhase, JobState};
 use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::ids::AgentId;
 use crate::base::time::Timestamp;
-use crate::tasks::record::TaskStatus;
 use crate::tasks::record::tool_lease::{ToolLease, repeat_warning};
+use crate::tasks::record::{NOBODY, TaskStatus};
 
 impl JobState {
     /// Applies an event, and returns the effects and whether the event was accepted. Due timeouts
@@ -154,13 +154,6 @@ fn route_event(
             let liveness = claims::liveness_for(state, *worker, *lease_ms);
             claims::begin(state, effects, now, *worker, liveness);
         }
-        (&JobEvent::Start(agent), None) if state.current_hold().is_none() => {
-            let worker = WorkerIdentity {
-                agent,
-                socket: None,
-            };
-            claims::begin(state, effects, now, worker, ClaimLiveness::Unlimited);
-        }
         (JobEvent::WorkerCall(worker, attempt, action), _) => {
             call_from(*worker).apply(state, effects, *attempt, action)?;
         }
@@ -198,7 +191,10 @@ fn route_event(
         {
             failures::record_rejected_output(state, reason);
         }
-        (JobEvent::Disqualify(agent), Some(claim)) if claim.agent == *agent => {
+        // A provider with an unlimited claim cannot be told to stop, and no other agent may take over.
+        (JobEvent::Disqualify(agent), Some(claim))
+            if claim.agent == *agent && !state.has_unlimited_claim() =>
+        {
             claims::announce_revocation(state, effects, ClaimEndReason::Released);
             claims::release(state, effects, now, claim, None);
         }
@@ -226,7 +222,7 @@ fn route_event(
 
         (JobEvent::ReleaseHold, _) => holds::release(state, effects, now)?,
 
-        (JobEvent::End(outcome, by), _) => {
+        (JobEvent::End { outcome, by, .. }, _) => {
             claims::announce_revocation(state, effects, ClaimEndReason::Cancelled);
             ending::end(state, effects, now, outcome.clone(), *by);
         }
@@ -236,9 +232,13 @@ fn route_event(
                 provider,
                 by,
                 starts_over,
+                may_run_unclaimed,
             },
             None,
-        ) => reassign(state, effects, provider, by, starts_over),
+        ) => {
+            state.policy.may_run_unclaimed = may_run_unclaimed;
+            reassign(state, effects, provider, by, starts_over);
+        }
         (JobEvent::Answers(request, respondent), _) => {
             questions::apply_client_answers(state, effects, now, request, *respondent)?;
         }
@@ -298,6 +298,7 @@ fn reassign(
     }
     effects.push(JobEffect::Reassigned {
         provider,
+        former_provider: NOBODY,
         by,
         starts_over,
     });
@@ -309,8 +310,7 @@ const fn requires_open_job(event: &JobEvent) -> bool {
         event,
         JobEvent::Claim(..)
             | JobEvent::WorkerCall(..)
-            | JobEvent::Start(_)
-            | JobEvent::End(..)
+            | JobEvent::End { .. }
             | JobEvent::Message(..)
             | JobEvent::AddChild { .. }
             | JobEvent::Reassign { .. }

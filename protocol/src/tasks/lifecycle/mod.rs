@@ -1,14 +1,13 @@
 //! The life cycle of every task, as a pure state machine. It takes a state and an event, and
 //! returns the new state and a list of effects to store and publish.
 //!
-//! A *queued* task is claimed by one worker at a time. A direct task needs no stored queue state,
-//! because its status says everything. It becomes a queued task if its agent runs a pool of
-//! workers.
+//! A task is claimed by one worker at a time.
 //!
 //! Each claim starts a new attempt, and attempts are numbered from 1. An attempt that fails or is
 //! lost uses up one of the job's tries.
 //!
-//! A task has a *named provider* if it is addressed to one agent.
+//! A task has a *named provider* if it is addressed to one agent. That agent does not have to ask for
+//! a claim, because its first call about the task gives it one.
 //!
 //! # Layout
 //! * [`job`] is the entry point. It keeps a task's record consistent with its state.
@@ -32,6 +31,8 @@ pub mod history;
 mod hold_tests;
 pub mod job;
 pub mod machine;
+#[cfg(test)]
+mod named_provider_tests;
 pub mod periods;
 pub mod processes;
 pub mod signals;

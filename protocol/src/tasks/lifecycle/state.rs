@@ -311,6 +311,12 @@ impl JobState {
         }
     }
 
+    /// Returns whether a worker is running the job with a claim that never expires.
+    pub(super) fn has_unlimited_claim(&self) -> bool {
+        self.active_claim()
+            .is_some_and(|claim| claim.liveness == ClaimLiveness::Unlimited)
+    }
+
     #[must_use]
     pub fn current_hold(&self) -> Option<&TaskHold> {
         let hold = self.waits.task_hold.as_deref()?;
@@ -336,6 +342,12 @@ impl JobState {
         self.policy.has_named_provider && self.claim.is_some_and(|claim| claim.socket.is_none())
     }
 
+    /// Returns whether the job names a provider, and its newest claim, if any, has no socket.
+    #[must_use]
+    pub fn has_provider_without_socket(&self) -> bool {
+        self.policy.has_named_provider && self.claim.is_none_or(|claim| claim.socket.is_none())
+    }
+
     pub(super) const fn is_claimable(&self) -> bool {
         matches!(self.phase, JobPhase::Queued | JobPhase::BlockedByRule(_))
     }
@@ -350,6 +362,12 @@ impl JobState {
     pub(super) const fn settle_era(&mut self) {
         if let Some(entry) = &mut self.era {
             entry.is_settled = true;
+        }
+    }
+
+    pub(super) const fn unsettle_era(&mut self) {
+        if let Some(entry) = &mut self.era {
+            entry.is_settled = false;
         }
     }
 
@@ -414,7 +432,7 @@ impl JobState {
                 last_seen_at.plus_ms(self.policy.quiet_ms) <= now
             }
             JobEvent::SocketLost { .. } | JobEvent::NodeLost { .. } => true,
-            JobEvent::End(..)
+            JobEvent::End { .. }
             | JobEvent::Disqualify(_)
             | JobEvent::Undelivered(_)
             | JobEvent::NeverBegan { .. }

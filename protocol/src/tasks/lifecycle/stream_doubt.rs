@@ -25,7 +25,7 @@ impl DoubtfulFailover {
         if !self.may_hide_loss(task.created_at) {
             return false;
         }
-        let doubted_at = task.queue.as_ref().and_then(|queue| queue.possible_loss_at);
+        let doubted_at = task.queue.possible_loss_at;
         if doubted_at.is_some_and(|at| at >= self.noticed_at()) {
             return true;
         }
@@ -33,8 +33,8 @@ impl DoubtfulFailover {
         if task.status.is_final() {
             // An ending is committed after the last chunk, so a surviving ending proves the stream.
             let has_ended_before = task.ended_at.is_some_and(|at| at < self.noticed_at());
-            // A queued task completes without that mark only if its claim was verified or replaced.
-            let was_verified = task.queue.is_some() && task.status == TaskStatus::Completed;
+            // A task completes without that mark only if its claim was verified or replaced.
+            let was_verified = task.status == TaskStatus::Completed;
             return !has_ended_before && !was_verified;
         }
 

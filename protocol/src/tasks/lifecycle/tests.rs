@@ -54,7 +54,7 @@ fn event() -> impl Strategy<Value = JobEvent> {
             JobEvent::SocketLost { socket, last_seen_at: at(0), until: at(until), load: WorkerLoad::from_claim_count(claims) }
         }),
         2 => worker().prop_map(|worker| JobEvent::Disqualify(worker.agent)),
-        1 => Just(JobEvent::End(TaskOutcome::cancelled(None), None)),
+        1 => Just(JobEvent::End { outcome: TaskOutcome::cancelled(None), by: None, provider: None }),
         1 => Just(JobEvent::AcceptResult),
     ]
 }
@@ -169,7 +169,7 @@ proptest! {
                 (from, to, _) if from == to => true,
                 (JobPhase::InReview(_), to, JobEvent::AcceptResult) => to == JobPhase::Ended(TaskStatus::Completed),
                 (JobPhase::InReview(_) | JobPhase::Ended(_), ..) => false,
-                (_, to, JobEvent::End(..)) => to == JobPhase::Ended(TaskStatus::Cancelled),
+                (_, to, JobEvent::End { .. }) => to == JobPhase::Ended(TaskStatus::Cancelled),
                 (from, to, JobEvent::Claim(..)) => (from, to, work.attempt) == (JobPhase::Queued, JobPhase::Claimed, before.attempt + 1),
                 (.., JobEvent::WorkerCall(worker, attempt, act)) => {
                     let is_newest = before.claim.is_some_and(|claim| claim.agent == worker.agent)
@@ -231,7 +231,7 @@ proptest! {
             if effects.contains(&JobEffect::Held) {
                 prop_assert!(work.status() == TaskStatus::Pending && work.tries_used() <= tries_used);
             }
-            if before.waits.needs_release() && !matches!(event, JobEvent::ReleaseHold | JobEvent::End(..)) {
+            if before.waits.needs_release() && !matches!(event, JobEvent::ReleaseHold | JobEvent::End { .. }) {
                 prop_assert_eq!((work.status(), work.attempt), (before.status(), before.attempt), "{:?}", event);
                 prop_assert!(!work.is_claimable() && work.due_at().is_none() && work.processes.keeper.is_none());
             }

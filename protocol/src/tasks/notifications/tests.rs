@@ -22,7 +22,7 @@ fn task(n: u8, status: TaskStatus) -> Task {
         ..TaskBuilder::new(TaskId::from_bytes([n; 16]), agent(1))
             .owned_by(Some(OWNER))
             .created_at(at(100_000))
-            .direct(agent(2))
+            .for_provider(agent(2))
     }
 }
 

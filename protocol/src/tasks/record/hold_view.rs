@@ -62,16 +62,13 @@ impl TaskHold {
 impl Task {
     #[must_use]
     pub fn current_hold(&self) -> Option<&TaskHold> {
-        let hold = self.queue.as_ref()?.waits.task_hold.as_deref()?;
+        let hold = self.queue.waits.task_hold.as_deref()?;
         hold.applies_at(self.status).then_some(hold)
     }
 
     /// Holds a task that is not stored yet, until somebody releases it.
     pub fn hold_from_start(&mut self, cause: HoldCause) {
-        let Some(record) = &mut self.queue else {
-            return;
-        };
-
+        let record = &mut self.queue;
         record.waits.task_hold = Some(Box::new(TaskHold {
             since: self.created_at,
             cause: Some(cause),

@@ -14,8 +14,7 @@ pub fn derive_key_seed(origin: TaskId, name: &[u8]) -> TaskId {
 impl Task {
     #[must_use]
     pub fn key_seed(&self) -> TaskId {
-        let stored = self.queue.as_ref().and_then(|record| record.key_seed);
-        stored.unwrap_or(self.id)
+        self.queue.key_seed.unwrap_or(self.id)
     }
 
     /// Returns the seed for the task that this one causes by sending something to `target` under the
@@ -38,8 +37,6 @@ impl Task {
 
     /// Call this for a task that would be created again, with another id, if the store lost it.
     pub fn set_key_seed(&mut self, seed: TaskId) {
-        if let Some(record) = &mut self.queue {
-            record.key_seed = Some(seed);
-        }
+        self.queue.key_seed = Some(seed);
     }
 }

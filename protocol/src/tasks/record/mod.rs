@@ -4,7 +4,7 @@
 //! # Layout
 //! * [`Task`] is the record, [`TaskRequest`] creates a task, and [`TaskView`] is what clients see.
 //! * [`queue_record`], [`policy`], [`links`], [`waits`], [`prerequisite`] and [`task_hold`] define the
-//!   data that only a queued task has.
+//!   task's queue options and its history in the queue. [`claim_kind`] classifies its claim.
 //! * [`tags`], [`dispute`], [`questions`], [`budget`], [`amounts`], [`payment`], [`post_chain`], [`sender`],
 //!   [`progress`] and [`warnings`] define the other values in the record.
 //! * [`Side`] names one owner's part in a task, and [`private_error`] keeps a seller's whole error.
@@ -14,6 +14,7 @@ mod answer_values;
 pub mod app_options;
 pub mod budget;
 pub mod charges;
+pub mod claim_kind;
 pub mod cleanup;
 pub mod dispute;
 mod errors;

@@ -22,14 +22,12 @@ pub(crate) const LEASE_MS_RANGE: RangeInclusive<i64> = 5_000..=3_600_000;
 const AGENTS_MAX: usize = 100;
 
 impl QueueRecord {
-    /// Builds the queue record (the stored queue options and state) for a new task. Returns `None`
-    /// if the request names a provider and uses no queue option, because the task then goes
-    /// directly to the provider.
+    /// Builds the queue record (the stored queue options and state) for a new task.
     pub fn from_request(
         request: &TaskRequest,
         owner: Option<UserId>,
         now: Timestamp,
-    ) -> Result<Option<Box<Self>>, Refusal> {
+    ) -> Result<Box<Self>, Refusal> {
         let TaskRequest {
             delay_ms,
             deadline_ms,
@@ -60,31 +58,12 @@ impl QueueRecord {
             }
         };
 
-        let numeric_options = [
-            delay_ms,
-            deadline_ms,
-            tries_max,
-            lease_ms,
-            quiet_ms,
-            review_ms,
-        ];
-
         let budget = Budget::from_request(request)?;
         // With `up_to`, the task is paid by usage, up to that amount.
         let charges = request.up_to.map(|_| Charges::default());
         // If a child is created with `stream`, its parent relays the child's output. So a waiting
         // parent must be woken as soon as a worker claims the child.
         let wakes_parent = request.stream == Some(true) && request.parent_task_id.is_some();
-        let uses_queue_feature =
-            budget.is_some() || charges.is_some() || request.agreement_id.is_some() || wakes_parent;
-
-        if has_named_provider
-            && priority == Priority::Normal
-            && !uses_queue_feature
-            && numeric_options.iter().all(Option::is_none)
-        {
-            return Ok(None);
-        }
 
         let delay_ms = check_range("delay_ms", delay_ms, DELAY_MS_RANGE)?.unwrap_or(0);
         let deadline_ms = check_range("deadline_ms", deadline_ms, 1..=DEADLINE_MS_MAX)?;
@@ -139,7 +118,7 @@ impl QueueRecord {
         record.agreement = request.agreement_id;
         record.charges = charges;
         record.wakes_parent = wakes_parent;
-        Ok(Some(record))
+        Ok(record)
     }
 }
 

@@ -80,7 +80,7 @@ impl JobPolicy {
     /// Returns whether the client sees the task return to `pending` when a worker loses or releases
     /// the task. This is true for most tasks. It is false for a task that is addressed to one agent
     /// and has no lease. Such a task stays `in_progress` while it moves between that agent's
-    /// processes.
+    /// processes, unless the agent may have to be told of the task again.
     #[must_use]
     pub const fn are_claims_visible(&self) -> bool {
         !self.has_named_provider || self.lease_ms.is_some()

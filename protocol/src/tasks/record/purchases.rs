@@ -20,7 +20,7 @@ impl Task {
         if self.paid_limit().is_some() {
             return None;
         }
-        self.queue.as_ref()?.links.purchase_max
+        self.queue.links.purchase_max
     }
 
     /// Returns the most that a purchase may cost if `worker` makes it for this task.

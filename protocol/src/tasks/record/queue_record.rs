@@ -172,6 +172,13 @@ pub struct QueueRecord {
     /// The newest attempt that a named provider began without asking for a claim.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub unclaimed_attempt: Option<u32>,
+    /// Whether the newest attempt has a claim that never expires, or had one when the task ended.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub has_unlimited_claim: bool,
+    /// Whether the first attempt's chunks have idempotency keys without an attempt number. The
+    /// migration from 0.2.0 sets this for the tasks that had begun without a claim.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub has_plain_chunk_keys: bool,
     /// How many attempts failed or were lost.
     pub tries: u32,
     /// When the task becomes, or last became, claimable.
@@ -343,6 +350,8 @@ impl QueueRecord {
             options,
             attempt: 0,
             unclaimed_attempt: None,
+            has_unlimited_claim: false,
+            has_plain_chunk_keys: false,
             tries: 0,
             available_at,
             recent_workers: Vec::new(),
@@ -442,7 +451,6 @@ impl QueueRecord {
         let policy = JobPolicy {
             has_named_provider: true,
             deadline_at,
-
             ..JobPolicy::default()
         };
 

@@ -5,7 +5,7 @@ use serde::Deserialize;
 use super::amounts::MeterAmounts;
 use super::budget::IfSpent;
 use super::payment::Payment;
-use super::queue_record::Priority;
+use super::queue_record::{Priority, QueueRecord};
 use super::tags::Tags;
 use super::{NOBODY, Task, TaskStatus};
 use crate::base::amount::Amount;
@@ -92,7 +92,8 @@ pub struct TaskRequest {
 }
 
 impl TaskRequest {
-    /// Builds the pending task. The caller adds its payment and its queue record.
+    /// Builds the pending task, with the default queue options of a task that names its provider. The
+    /// caller adds the payment, and completes or replaces the queue record.
     #[must_use]
     pub fn into_task(
         self,
@@ -101,12 +102,13 @@ impl TaskRequest {
         client_owner: Option<UserId>,
         now: Timestamp,
     ) -> Task {
+        let provider = self.provider_agent_id.unwrap_or(NOBODY);
         Task {
             id,
             status: TaskStatus::Pending,
             client,
             client_owner,
-            provider: self.provider_agent_id.unwrap_or(NOBODY),
+            provider,
             capability: self.capability,
             input: self.input.unwrap_or_else(Json::null),
             input_omitted: false,
@@ -123,8 +125,7 @@ impl TaskRequest {
             updated_at: now,
             ended_at: None,
             progress: None,
-            direct_deadline_at: None,
-            queue: None,
+            queue: QueueRecord::for_named_provider(provider, now, None),
         }
     }
 
@@ -132,21 +133,16 @@ impl TaskRequest {
     /// this request specifies its own audience, that audience is kept.
     pub fn copy_target_from(&mut self, earlier: Task) {
         self.capability = earlier.capability;
-        match earlier
-            .queue
-            .map(|record| record.options)
-            .filter(|options| !options.policy.has_named_provider)
-        {
-            None => self.provider_agent_id = Some(earlier.provider),
-            Some(options) if self.audience.is_none() => {
-                self.audience = Some(Json::from_value(&options.audience.api_name()));
-                self.agents = self
-                    .agents
-                    .take()
-                    .or(options.agents.as_ref().map(Json::from_value));
-                self.min_reputation = self.min_reputation.or(options.min_reputation);
-            }
-            Some(_) => {}
+        let options = &earlier.queue.options;
+        if options.policy.has_named_provider {
+            self.provider_agent_id = Some(earlier.provider);
+        } else if self.audience.is_none() {
+            self.audience = Some(Json::from_value(&options.audience.api_name()));
+            self.agents = self
+                .agents
+                .take()
+                .or(options.agents.as_ref().map(Json::from_value));
+            self.min_reputation = self.min_reputation.or(options.min_reputation);
         }
     }
 

@@ -74,6 +74,8 @@ impl QueueRecord {
             key_seed: None,
             attempt: 0,
             unclaimed_attempt: None,
+            has_unlimited_claim: false,
+            has_plain_chunk_keys: false,
             tries: 0,
             available_at: now,
             recent_workers: Vec::new(),
@@ -95,7 +97,7 @@ impl QueueRecord {
     /// `keeps_records` says whether the retry inherits any step records (stored results of steps).
     /// `has_retry_point` says whether the caller chose the step from which to run again.
     pub fn continue_from(&mut self, old: &Task, keeps_records: bool, has_retry_point: bool) {
-        let old_record = old.queue.as_deref();
+        let old_record = &old.queue;
         self.retry_of = Some(old.id);
         self.first_task = old.first_task().or(Some(old.id));
         self.inherit_paid_limit(old);
@@ -103,17 +105,15 @@ impl QueueRecord {
         // ended. So the retry inherits cleanups only if it inherits steps.
         self.has_cleanups = keeps_records && old.has_cleanups();
         // Remember the worker process that ran the old task, so that the retry can prefer it.
-        self.named_worker = old_record
-            .and_then(Self::last_worker)
-            .map(LastWorker::inherited);
+        self.named_worker = old_record.last_worker().map(LastWorker::inherited);
         self.replay = keeps_records.then(|| ReplayRequirements {
-            version: old_record.and_then(Self::version),
+            version: old_record.version(),
         });
-        self.has_untrusted_user = old_record.is_some_and(|record| record.has_untrusted_user);
+        self.has_untrusted_user = old_record.has_untrusted_user;
         // These client messages were already used, so the retry must not receive them again.
-        self.waits.answering_messages = old_record
-            .map(|record| record.waits.answering_messages.clone())
-            .unwrap_or_default();
+        self.waits
+            .answering_messages
+            .clone_from(&old_record.waits.answering_messages);
 
         // Divide the earlier tasks, newest first, into three lists, by how much of their work the
         // retry keeps. `continues` gets the tasks that are resumed where they stopped.
@@ -123,9 +123,10 @@ impl QueueRecord {
         {
             (true, false) => (0, 0),
             (true, true) => (0, 1 + old.predecessors().count()),
-            (false, _) => old_record.map_or((1, 0), |record| {
-                (1 + record.continues.len(), record.continues_in_part.len())
-            }),
+            (false, _) => (
+                1 + old_record.continues.len(),
+                old_record.continues_in_part.len(),
+            ),
         };
 
         let mut earlier_task_ids = [old.id]

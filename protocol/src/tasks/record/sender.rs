@@ -9,7 +9,6 @@
 //! backend.
 
 use super::Task;
-use super::questions::Respondent;
 use super::queue_record::SenderSettings;
 use super::tags::Tags;
 
@@ -38,9 +37,8 @@ impl SenderSettings {
         }
 
         turn.claims.clone_from(&self.claims);
-        if let Some(record) = &mut turn.queue {
-            record.options.budget = self.budget.clone().or(record.options.budget.take());
-        }
+        let options = &mut turn.queue.options;
+        options.budget = self.budget.clone().or(options.budget.take());
     }
 }
 
@@ -49,13 +47,11 @@ impl Task {
     /// an end user derives a new turn from this turn, the new turn inherits these tags.
     #[must_use]
     pub fn backend_tags(&self) -> Tags {
-        let record = self.queue.as_deref();
-        if let Some(tags) = record.and_then(|record| record.backend_tags.clone()) {
-            return tags;
+        if let Some(tags) = &self.queue.backend_tags {
+            return tags.clone();
         }
 
-        let is_from_end_user = self.claims.is_some()
-            || record.is_some_and(|record| record.options_by == Some(Respondent::Client));
+        let is_from_end_user = self.claims.is_some() || self.has_end_users_options();
         if is_from_end_user {
             Tags::default()
         } else {
@@ -65,9 +61,7 @@ impl Task {
 
     fn set_tags(&mut self, backend_tags: Tags, user_tags: &Tags) {
         self.tags = backend_tags.clone().with(user_tags);
-        if let Some(record) = &mut self.queue {
-            record.backend_tags = Some(backend_tags);
-        }
+        self.queue.backend_tags = Some(backend_tags);
     }
 
     /// Copies the backend's tags and the budget from the turn that this regenerated turn replaces.
@@ -80,10 +74,8 @@ impl Task {
             self.tags = replaced.backend_tags().with(&own_tags);
         }
 
-        if let Some(record) = &mut self.queue
-            && record.options.budget.is_none()
-        {
-            record.options.budget = replaced.original_budget();
+        if self.queue.options.budget.is_none() {
+            self.queue.options.budget = replaced.original_budget();
         }
     }
 }

@@ -30,12 +30,9 @@ impl TaskStatus {
     /// Fails with [`ErrorCode::TaskNotActive`] if the task has ended. Also fails when reassigning a
     /// task that has started, because the task already has output from its first provider.
     pub fn after(self, action: TaskAction) -> Result<Self, Refusal> {
-        use TaskAction::{Cancel, Complete, Emit, Fail, Reassign};
+        use TaskAction::{Emit, Reassign};
         match (self, action) {
             (Self::Pending | Self::InProgress, Emit) => Ok(Self::InProgress),
-            (Self::Pending | Self::InProgress, Complete) => Ok(Self::Completed),
-            (Self::Pending | Self::InProgress, Fail) => Ok(Self::Failed),
-            (Self::Pending | Self::InProgress, Cancel) => Ok(Self::Cancelled),
             (Self::Pending, Reassign) => Ok(Self::Pending),
             _ => Err(Refusal::wrong_status(
                 ErrorCode::TaskNotActive,
@@ -50,17 +47,11 @@ impl TaskStatus {
     }
 }
 
-/// An action that changes a task's status.
+/// An action that only some statuses allow.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TaskAction {
     /// The provider writes a chunk of output.
     Emit,
-    /// The provider completes the task.
-    Complete,
-    /// The provider reports failure.
-    Fail,
-    /// The client cancels the task.
-    Cancel,
     /// The client assigns the task to another provider.
     Reassign,
 }

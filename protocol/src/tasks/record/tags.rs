@@ -381,7 +381,7 @@ mod tests {
     #[test]
     fn a_task_has_its_capability_in_any_case_and_its_user() {
         let agent = AgentId::from_bytes([1; 16]);
-        let task = TaskBuilder::new(TaskId::from_bytes([1; 16]), agent).direct(agent);
+        let task = TaskBuilder::new(TaskId::from_bytes([1; 16]), agent).for_provider(agent);
         let task = Task {
             external_client: Some("ada".into()),
             tags: tags("org=acme"),

@@ -1,6 +1,4 @@
 //! The data that is stored for a task, and the properties that are derived from that data.
-//!
-//! A direct task has no queue record.
 
 use std::borrow::Cow;
 
@@ -8,6 +6,7 @@ use super::TaskStatus;
 use super::amounts::PAID_METER;
 use super::budget::{Budget, BudgetState, IfSpent};
 use super::charges::Charges;
+use super::claim_kind::ClaimKind;
 use super::cleanup::CleanupOf;
 use super::dispute::{TaskDispute, TaskDisputeStatus};
 use super::payment::{EscrowState, Payment};
@@ -16,6 +15,7 @@ use super::questions::{Respondent, TaskQuestion};
 use super::queue_record::{QueueRecord, ScheduledBy};
 use super::tags::{CAPABILITY, CONVERSATION, Tags, USER, normalized_value};
 use super::trigger::{Stranger, Trigger};
+use super::waits::TaskWaits;
 use crate::base::amount::Amount;
 use crate::base::ids::{AgentId, AgreementId, ConversationId, HiringId, TaskId, UserId};
 use crate::base::json::Json;
@@ -23,14 +23,16 @@ use crate::base::time::Timestamp;
 use crate::files::references::references_in;
 use crate::limits::REPEATED_INPUT_BYTES_MAX;
 
-/// The agents and users that are involved in a task. Access checks need only these fields.
+/// The agents and users that are involved in a task. These fields are enough to check access, and to
+/// admit a chunk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TaskParties {
     pub client: AgentId,
     pub client_owner: Option<UserId>,
     pub provider: AgentId,
-    /// Whether the task goes through a queue, so that a worker must claim it.
-    pub is_queued: bool,
+    pub claim: ClaimKind,
+    /// See [`QueueRecord::has_plain_chunk_keys`].
+    pub has_plain_chunk_keys: bool,
     /// The parent task, if any. The readers of the parent's stream may have access to this task's
     /// stream too.
     pub parent: Option<TaskId>,
@@ -76,10 +78,7 @@ pub struct Task {
     pub ended_at: Option<Timestamp>,
     /// The provider's latest progress report.
     pub progress: Option<TaskProgress>,
-    /// The default deadline of a direct task. It is ignored once the task has a queue record.
-    pub direct_deadline_at: Option<Timestamp>,
-    /// `None` for a task assigned directly to its provider.
-    pub queue: Option<Box<QueueRecord>>,
+    pub queue: Box<QueueRecord>,
 }
 
 impl Task {
@@ -89,9 +88,44 @@ impl Task {
             client: self.client,
             client_owner: self.client_owner,
             provider: self.provider,
-            is_queued: self.queue.is_some(),
+            claim: self.claim_kind(),
+            has_plain_chunk_keys: self.queue.has_plain_chunk_keys,
             parent: self.parent(),
         }
+    }
+
+    #[must_use]
+    pub fn claim_kind(&self) -> ClaimKind {
+        let record = &self.queue;
+        if record.has_unlimited_claim && record.waits.task_hold.is_none() {
+            ClaimKind::Unlimited(record.attempt)
+        } else if record.attempt == 0 && record.options.policy.has_named_provider {
+            ClaimKind::NotBegun
+        } else {
+            ClaimKind::Renewable
+        }
+    }
+
+    /// Returns whether the provider keeps its claim until somebody asks to end the task, or the
+    /// default deadline passes. No timer, budget, question, schedule or related task can take it away.
+    #[must_use]
+    pub fn has_lasting_claim(&self) -> bool {
+        let record = &self.queue;
+        // A client's note cannot end the claim.
+        let no_waits = TaskWaits {
+            has_new_steering: record.waits.has_new_steering,
+            ..TaskWaits::default()
+        };
+
+        record.has_unlimited_claim
+            && !record.options.policy.explicit_options.deadline
+            && record.options.budget.is_none()
+            && record.schedule.is_none()
+            && record.links.parent().is_none()
+            && record.links.conversation.is_none()
+            && record.waits == no_waits
+            // A failover's hold may be released, but early delivery must not resume after it.
+            && record.possible_loss_at.is_none()
     }
 
     /// Returns whether this copy of the task may replace the `cached` copy. A copy that has ended
@@ -123,7 +157,8 @@ impl Task {
         }
     }
 
-    /// Returns a new direct task with the same client, provider and input, and no payment yet.
+    /// Returns a new task with the same client, provider and input. It has the default queue options,
+    /// and no payment yet.
     #[must_use]
     pub fn retry(self, id: TaskId, now: Timestamp) -> Self {
         // Every field is listed, so that the author of a new field has to decide whether a retry
@@ -150,8 +185,7 @@ impl Task {
             updated_at: now,
             ended_at: None,
             progress: None,
-            direct_deadline_at: None,
-            queue: None,
+            queue: QueueRecord::for_named_provider(self.provider, now, None),
         }
     }
 
@@ -173,28 +207,23 @@ impl Task {
     /// does not see.
     #[must_use]
     pub fn is_instruction(&self) -> bool {
-        self.queue
-            .as_ref()
-            .is_some_and(|record| record.is_instruction)
+        self.queue.is_instruction
     }
 
     #[must_use]
     pub fn schedule(&self) -> Option<&ScheduledBy> {
-        self.queue.as_ref()?.schedule.as_deref()
+        self.queue.schedule.as_deref()
     }
 
     /// Returns whether an end user set the task's options, and may therefore read and replace them.
     #[must_use]
     pub fn has_end_users_options(&self) -> bool {
-        let record = self.queue.as_ref();
-        record.is_some_and(|record| record.options_by == Some(Respondent::Client))
+        self.queue.options_by == Some(Respondent::Client)
     }
 
     #[must_use]
     pub fn has_forwarded_options(&self) -> bool {
-        self.queue
-            .as_ref()
-            .is_some_and(|record| record.has_forwarded_options)
+        self.queue.has_forwarded_options
     }
 
     /// Iterates over the open questions for the client's side.
@@ -205,27 +234,21 @@ impl Task {
 
     /// Iterates over the open questions, including those that only the worker's side may see.
     pub fn all_open_questions(&self) -> impl Iterator<Item = &TaskQuestion> {
-        self.queue
-            .iter()
-            .flat_map(|record| record.waits.questions())
+        self.queue.waits.questions()
     }
 
     /// Returns whether no worker may run the task now, because it is parked, or waits for an
     /// earlier task or for a rule.
     #[must_use]
     pub fn is_blocked(&self) -> bool {
-        self.queue
-            .as_ref()
-            .is_some_and(|record| record.waits.is_blocked)
+        self.queue.waits.is_blocked
     }
 
     /// Returns how many entries, such as questions and answers, the server has added to the task's
     /// stream.
     #[must_use]
     pub fn server_part_count(&self) -> u32 {
-        self.queue
-            .as_ref()
-            .map_or(0, |record| record.waits.server_part_count)
+        self.queue.waits.server_part_count
     }
 
     /// Returns a number that changes whenever the task's stream may have reused sequence numbers.
@@ -233,10 +256,7 @@ impl Task {
     /// 0 if that has never happened.
     #[must_use]
     pub fn stream_generation(&self) -> u64 {
-        self.queue
-            .as_ref()
-            .and_then(|record| record.restored_at)
-            .map_or(0, |at| at.unix_ms_unsigned())
+        self.queue.restored_at.map_or(0, |at| at.unix_ms_unsigned())
     }
 
     /// Returns the value of a tag, including the tags that are derived from other fields.
@@ -245,7 +265,7 @@ impl Task {
         match name {
             CAPABILITY => Some(normalized_value(name, &self.capability)),
             USER => self.external_client.as_deref().map(Cow::from),
-            CONVERSATION => Some(self.queue.as_ref()?.links.conversation?.to_string().into()),
+            CONVERSATION => Some(self.queue.links.conversation?.to_string().into()),
             _ => self.tags.get(name).map(Cow::from),
         }
     }
@@ -259,22 +279,21 @@ impl Task {
 
     #[must_use]
     pub fn parent(&self) -> Option<TaskId> {
-        self.queue.as_ref()?.links.parent()
+        self.queue.links.parent()
     }
 
     /// Returns the topmost ancestor, or `None` if this task has no parent.
     #[must_use]
     pub fn root(&self) -> Option<TaskId> {
-        self.queue.as_ref()?.links.root()
+        self.queue.links.root()
     }
 
     /// Iterates over the earlier tasks whose work this retry continues, newest first. Their
     /// children count as this task's children.
     pub fn predecessors(&self) -> impl Iterator<Item = TaskId> {
-        self.queue
-            .iter()
-            .flat_map(|record| record.continues.iter().chain(&record.continues_in_part))
-            .copied()
+        let record = &self.queue;
+        let tasks = record.continues.iter().chain(&record.continues_in_part);
+        tasks.copied()
     }
 
     /// Iterates over all earlier tasks in this chain of retries. Unlike [`Self::predecessors`],
@@ -282,58 +301,47 @@ impl Task {
     /// tasks still matter, because this task inherits the extra instructions that the client sent
     /// to them.
     pub fn earlier_tasks(&self) -> impl Iterator<Item = TaskId> {
-        self.predecessors().chain(
-            self.queue
-                .iter()
-                .flat_map(|record| &record.replaces)
-                .copied(),
-        )
+        self.predecessors()
+            .chain(self.queue.replaces.iter().copied())
     }
 
     /// Returns the task with which this chain of retries began, if this task is a retry.
     #[must_use]
     pub fn first_task(&self) -> Option<TaskId> {
-        let record = self.queue.as_deref()?;
+        let record = &self.queue;
         let oldest_listed = || self.earlier_tasks().last();
         record.first_task.or_else(oldest_listed).or(record.retry_of)
     }
 
     #[must_use]
     pub fn is_retry(&self) -> bool {
-        self.queue
-            .as_ref()
-            .is_some_and(|record| record.retry_of.is_some())
+        self.queue.retry_of.is_some()
     }
 
     /// Returns whether the task failed, or was cancelled only because an ancestor failed. In both
     /// cases, a retry is expected to continue the task.
     #[must_use]
     pub fn was_stopped_by_failure(&self) -> bool {
-        let is_orphaned = self
-            .queue
-            .as_ref()
-            .is_some_and(|record| record.waits.is_orphaned);
+        let is_orphaned = self.queue.waits.is_orphaned;
         self.status == TaskStatus::Failed || self.status == TaskStatus::Cancelled && is_orphaned
     }
 
     /// Returns the conversation if this task is one of its turns.
     #[must_use]
     pub fn conversation_if_turn(&self) -> Option<ConversationId> {
-        self.queue.as_ref()?.links.conversation_if_turn()
+        self.queue.links.conversation_if_turn()
     }
 
     /// Returns whether the task's input is a chat message, in the format that turns use.
     #[must_use]
     pub fn has_chat_input(&self) -> bool {
-        self.queue.as_ref().is_some_and(|record| {
-            record.links.has_chat_input || record.links.conversation_if_turn().is_some()
-        })
+        self.queue.links.has_chat_input || self.conversation_if_turn().is_some()
     }
 
     /// Returns the task's own budget and that budget's current state.
     #[must_use]
     pub fn budget(&self) -> Option<(&Budget, &BudgetState)> {
-        let record = self.queue.as_ref()?;
+        let record = &self.queue;
         Some((record.options.budget.as_ref()?, &record.waits.budget))
     }
 
@@ -383,9 +391,7 @@ impl Task {
     /// not include [`Self::refund`], which the provider never earned.
     #[must_use]
     pub fn refunded(&self) -> Amount {
-        self.queue
-            .as_ref()
-            .map_or(Amount::ZERO, |record| record.refunded)
+        self.queue.refunded
     }
 
     /// Returns what the ended task costs its client after all refunds, including the fee. During
@@ -408,7 +414,7 @@ impl Task {
 
     #[must_use]
     pub fn dispute(&self) -> Option<&TaskDispute> {
-        self.queue.as_ref()?.dispute.as_deref()
+        self.queue.dispute.as_deref()
     }
 
     /// Returns whether the task has an open dispute.
@@ -421,7 +427,7 @@ impl Task {
     /// Returns the end of the review period, if the client may open a dispute until then.
     #[must_use]
     pub fn disputable_until(&self) -> Option<Timestamp> {
-        let record = self.queue.as_deref()?;
+        let record = &self.queue;
         let is_in_review =
             self.status == TaskStatus::Completed && self.payment.escrow == EscrowState::Held;
         let is_allowed = record.disputes_allowed_by == Some(self.provider);
@@ -433,7 +439,7 @@ impl Task {
 
     #[must_use]
     pub fn charges(&self) -> Option<Charges> {
-        self.queue.as_ref()?.charges
+        self.queue.charges
     }
 
     /// Returns the price that is paid on completion, or `None` for a task that is paid by usage.
@@ -450,26 +456,24 @@ impl Task {
     /// the task for one.
     #[must_use]
     pub fn trigger(&self) -> Option<Trigger> {
-        self.queue.as_ref()?.trigger
+        self.queue.trigger
     }
 
     /// Returns the other owner whose message, offer, vote or unpaid order has caused this task.
     #[must_use]
     pub fn stranger(&self) -> Option<Stranger> {
-        self.queue.as_ref()?.links.stranger
+        self.queue.links.stranger
     }
 
     /// If this is a cleanup task, returns its link to the ended task that registered it.
     #[must_use]
     pub fn cleanup(&self) -> Option<&CleanupOf> {
-        self.queue.as_ref()?.cleanup_of.as_deref()
+        self.queue.cleanup_of.as_deref()
     }
 
     #[must_use]
     pub fn has_cleanups(&self) -> bool {
-        self.queue
-            .as_ref()
-            .is_some_and(|record| record.has_cleanups)
+        self.queue.has_cleanups
     }
 
     /// Returns whether the agent that submitted this task may also run it. This is allowed only for
@@ -488,14 +492,14 @@ impl Task {
 
     #[must_use]
     pub fn agreement(&self) -> Option<AgreementId> {
-        self.queue.as_ref()?.agreement
+        self.queue.agreement
     }
 
     /// Returns the task whose budget covers this task. That is the task itself if it has a budget,
     /// or else the nearest ancestor with a budget.
     #[must_use]
     pub fn budget_task_id(&self) -> Option<TaskId> {
-        let links = &self.queue.as_ref()?.links;
+        let links = &self.queue.links;
         if self.budget().is_some() {
             Some(self.id)
         } else if links.inherits_budget {

@@ -1,7 +1,7 @@
 //! The outcome of a task: its final status, and its output or error.
 
 use super::errors::error_reason;
-use super::{Task, TaskAction, TaskStatus};
+use super::{Task, TaskStatus};
 use crate::base::error_code::Refusal;
 use crate::base::error_truncation::truncate_error;
 use crate::base::json::Json;
@@ -96,15 +96,6 @@ impl TaskOutcome {
             limit!(limits, task_document_bytes_max),
         )?;
         Ok(self)
-    }
-
-    #[must_use]
-    pub const fn action(&self) -> TaskAction {
-        match self.status {
-            TaskStatus::Completed => TaskAction::Complete,
-            TaskStatus::Cancelled => TaskAction::Cancel,
-            _ => TaskAction::Fail,
-        }
     }
 
     /// The value for [`super::TimelineEntry::event`].

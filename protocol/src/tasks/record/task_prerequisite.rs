@@ -7,10 +7,7 @@ use crate::base::ids::TaskId;
 impl Task {
     /// Gives a prerequisite to a task that is not stored yet. The task's deadline is paused meanwhile.
     pub fn set_prerequisite(&mut self, prerequisite: Prerequisite) {
-        let Some(record) = &mut self.queue else {
-            return;
-        };
-
+        let record = &mut self.queue;
         let first_check_at = self.created_at.plus_ms(FIRST_CHECK_MS);
         record.available_at = record.available_at.max(first_check_at);
         record.waits.prerequisite = Some(Box::new(prerequisite));
@@ -21,7 +18,7 @@ impl Task {
     /// Returns the task's prerequisite. A task that ended before it could start keeps it.
     #[must_use]
     pub fn prerequisite(&self) -> Option<&Prerequisite> {
-        self.queue.as_ref()?.waits.prerequisite.as_deref()
+        self.queue.waits.prerequisite.as_deref()
     }
 
     /// Returns the ended tasks whose cleanups this task may be waiting for. An ended task waits for

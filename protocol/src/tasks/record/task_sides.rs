@@ -28,22 +28,20 @@ impl Task {
     /// Returns whether only the agents of the client's owner may claim the task.
     #[must_use]
     pub fn is_for_own_workers(&self) -> bool {
-        let audience = self.queue.as_ref().map(|record| record.options.audience);
-        matches!(audience, Some(QueueAudience::Owner(_)))
+        matches!(self.queue.options.audience, QueueAudience::Owner(_))
     }
 
     /// Returns whether this worker may receive the progress that earlier workers have saved.
     #[must_use]
     pub fn may_continue_with(&self, worker: &Viewer) -> bool {
-        let progress_owner = self.queue.as_ref().and_then(|record| record.progress_owner);
+        let progress_owner = self.queue.progress_owner;
         progress_owner.is_none_or(|owner| owner.trusts(worker))
     }
 
     /// Returns whether this task descends from a task that another side has submitted.
     #[must_use]
     pub fn has_foreign_ancestor(&self) -> bool {
-        let record = self.queue.as_ref();
-        record.is_some_and(|record| record.links.foreign_ancestor_count > 0)
+        self.queue.links.foreign_ancestor_count > 0
     }
 
     /// Returns the agent that is running the task, or that ran it last.
@@ -52,13 +50,13 @@ impl Task {
         if self.provider != NOBODY {
             return Some(self.provider);
         }
-        self.queue.as_ref()?.recent_workers.first().copied()
+        self.queue.recent_workers.first().copied()
     }
 
     /// Returns the side that sees and answers the task's questions with `to: "provider"`, if the task
     /// has ever asked one.
     #[must_use]
     pub fn asked_provider(&self) -> Option<Side> {
-        self.queue.as_ref()?.waits.asked_provider
+        self.queue.waits.asked_provider
     }
 }

@@ -10,9 +10,9 @@ use crate::base::time::Timestamp;
 pub struct TimelineEntry {
     /// When it happened.
     pub at: Timestamp,
-    /// One of `task_created`, `task_started`, `task_completed`, `task_failed`, `task_cancelled`, `task_reassigned` and
-    /// `task_retried`. Queued tasks also have `task_claimed`, `task_requeued`, `task_input_needed`, `task_answered`,
-    /// `task_parked` and `task_woken`.
+    /// One of `task_created`, `task_started`, `task_claimed`, `task_requeued`, `task_input_needed`, `task_answered`,
+    /// `task_parked`, `task_woken`, `task_completed`, `task_failed`, `task_cancelled`, `task_reassigned` and
+    /// `task_retried`.
     pub event: String,
     /// The agent that caused the event, if any.
     pub agent_id: Option<AgentId>,

@@ -85,29 +85,21 @@ pub struct TaskView<'a> {
     pub created_at: Timestamp,
     pub updated_at: Timestamp,
     pub completed_at: Option<Timestamp>,
-    /// The latest attempt number. This and the other queue fields appear only on queued tasks.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub attempt: Option<u32>,
+    /// The latest attempt number, or 0 if no worker has begun the task.
+    pub attempt: u32,
     /// Attempts that failed or were lost.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub tries: Option<u32>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub priority: Option<Priority>,
+    pub tries: u32,
+    pub priority: Priority,
     /// `owner`, `anybody`, `provider` or a team's id.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub audience: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub available_at: Option<Timestamp>,
+    pub audience: String,
+    pub available_at: Timestamp,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub deadline_at: Option<Timestamp>,
     /// Whether the worker is waiting for an answer or a message from the client.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub input_needed: Option<bool>,
+    pub input_needed: bool,
     /// The open questions. A root task also lists its descendants' questions.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub questions: Option<Vec<&'a TaskQuestion>>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub waiting_for: Option<Vec<WaitingFor>>,
+    pub questions: Vec<&'a TaskQuestion>,
+    pub waiting_for: Vec<WaitingFor>,
     /// The questions that have expired without failing the task, as a map from question id to
     /// expiry time. The task has not failed because the handler might no longer need these answers:
     /// something else that it was waiting for might have happened first. The worker must withdraw
@@ -203,12 +195,12 @@ impl Task {
     /// Returns the task's warnings. `may_read` says whether the reader may see an author's text.
     #[must_use]
     pub fn warnings(&self, may_read: impl Fn(Side) -> bool) -> Vec<WarningView> {
-        let stored = self.queue.iter().flat_map(|record| &record.warnings);
+        let stored = self.queue.warnings.iter();
         stored.map(|warning| warning.view(&may_read)).collect()
     }
 
     fn blocking_rule(&self) -> Option<&str> {
-        self.queue.as_ref()?.waits.blocking_rule()
+        self.queue.waits.blocking_rule()
     }
 
     /// Returns the view for the client and the client's owner.
@@ -227,12 +219,10 @@ impl Task {
     #[must_use]
     pub fn worker_view(&self) -> TaskView<'_> {
         let mut view = self.view();
-        if let Some(record) = &self.queue
-            && record.waits.asked_provider.is_some()
-        {
+        if self.asked_provider().is_some() {
             let questions: Vec<_> = self.all_open_questions().collect();
-            view.expired_questions = expired_among(record, &questions);
-            view.questions = Some(questions);
+            view.expired_questions = expired_among(&self.queue, &questions);
+            view.questions = questions;
         }
         view
     }
@@ -241,8 +231,7 @@ impl Task {
     #[must_use]
     pub fn error_for(&self, reader: TaskReader) -> Option<&Json> {
         let public_error = self.error.as_ref()?;
-        let record = self.queue.as_ref();
-        match record.and_then(|record| record.private_error.as_ref()) {
+        match &self.queue.private_error {
             Some(private) if reader.is_on(private.seller) => Some(&private.error),
             _ => Some(public_error),
         }
@@ -296,17 +285,16 @@ impl Task {
             updated_at,
             ended_at,
             progress,
-            direct_deadline_at: _,
             queue,
         } = self;
 
         let mut earlier_task_ids: Vec<TaskId> = self.earlier_tasks().collect();
-        let queue = queue.as_deref();
         let first_task = self.first_task();
         if earlier_task_ids.last().copied() != first_task {
             earlier_task_ids.extend(first_task);
         }
         earlier_task_ids.reverse();
+        let policy = &queue.options.policy;
         let questions: Vec<_> = self.open_questions().collect();
         let is_on_both_sides = |author: Side| {
             [author.agent, NOBODY].contains(provider) && author.trusts(&self.client_viewer())
@@ -346,37 +334,31 @@ impl Task {
             created_at: *created_at,
             updated_at: *updated_at,
             completed_at: *ended_at,
-            attempt: queue.map(|queue| queue.attempt),
-            tries: queue.map(|queue| queue.tries),
-            priority: queue.map(|queue| queue.options.priority),
-            audience: queue.map(|queue| queue.options.audience.api_name()),
-            available_at: queue.map(|queue| queue.available_at),
-            deadline_at: queue.and_then(|queue| {
-                let policy = &queue.options.policy;
-                policy.deadline_after_pauses(queue.waits.paused_ms)
-            }),
-            input_needed: queue.map(|queue| queue.input_needed || !questions.is_empty()),
-            expired_questions: queue.and_then(|queue| expired_among(queue, &questions)),
-            questions: queue.map(|_| questions),
-            waiting_for: queue.map(|queue| queue.waits.waiting_for()),
+            attempt: queue.attempt,
+            tries: queue.tries,
+            priority: queue.options.priority,
+            audience: queue.options.audience.api_name(),
+            available_at: queue.available_at,
+            deadline_at: policy.deadline_after_pauses(queue.waits.paused_ms),
+            input_needed: queue.input_needed || !questions.is_empty(),
+            expired_questions: expired_among(queue, &questions),
+            questions,
+            waiting_for: queue.waits.waiting_for(),
             held_by: None,
             hold: self.hold_view(is_on_both_sides),
             waiting_for_cleanup: self.awaited_cleanup(),
             parent_task_id: self.parent(),
             is_private: self.has_foreign_ancestor(),
             conversation_id: self.conversation_if_turn(),
-            previous_task_id: self
-                .conversation_if_turn()
-                .and(queue)
-                .map(|queue| queue.links.previous),
+            previous_task_id: self.conversation_if_turn().map(|_| queue.links.previous),
             is_instruction: self.is_instruction(),
             schedule: self.schedule(),
-            retry_of: queue.and_then(|queue| queue.retry_of),
+            retry_of: queue.retry_of,
             latest_retry: None,
             earlier_task_ids,
-            version: queue.and_then(QueueRecord::version),
+            version: queue.version(),
             failed_step: error.as_ref().and_then(failed_step),
-            possible_loss_at: queue.and_then(|queue| queue.possible_loss_at),
+            possible_loss_at: queue.possible_loss_at,
             warnings: self.warnings(is_on_both_sides),
             existed: false,
         }

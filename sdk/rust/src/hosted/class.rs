@@ -49,8 +49,8 @@ pub struct Options {
     /// The name of the instance that receives the tasks and notices for the host's agent account.
     /// Only one class in a host can set this option.
     pub marketplace: Option<String>,
-    /// The maximum number of queued tasks that the instance handles at the same time. The default
-    /// is 10. Set it to 0 if the agent does not implement `on_task`.
+    /// The maximum number of tasks from capability queues that the instance handles at the same
+    /// time. The default is 10. Set it to 0 if the agent does not implement `on_task`.
     pub task_slots: usize,
     /// How long an idle instance stays in memory. The default is 30 seconds.
     pub sleep_after: Duration,

@@ -56,8 +56,8 @@ export interface AgentOptions {
   marketplace?: string | boolean;
   /**
    * Limits how many tasks from capability queues the instance runs at once. Further tasks stay queued. The default is
-   * 10. With `taskSlots: 0`, the instance takes no tasks from queues. It still receives tasks that clients address by
-   * agent id instead of by capability.
+   * 10. With `taskSlots: 0`, the instance takes no tasks from those queues. It still receives tasks that clients address
+   * by agent id instead of by capability.
    */
   taskSlots?: number;
   /**

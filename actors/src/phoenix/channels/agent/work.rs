@@ -1,5 +1,5 @@
-//! The events on `agent:<id>` with which a worker claims tasks from a queue, and then renews,
-//! releases, completes or fails them. The worker loses a claim unless it keeps renewing it.
+//! The events on `agent:<id>` with which a worker claims tasks, and then renews, releases,
+//! completes or fails them. The worker loses a claim unless it keeps renewing it.
 //!
 //! Terms used here:
 //! * A worker's *slots* are the number of tasks that it can run at once.
@@ -24,6 +24,7 @@ use muster_protocol::tasks::finish_requests::{CompleteRequest, FailRequest, Fini
 use muster_protocol::tasks::lifecycle::event::{JobEvent, ProgressReport, WorkerAction};
 use muster_protocol::tasks::lifecycle::job::Job;
 use muster_protocol::tasks::record::TaskOutcome;
+use muster_protocol::tasks::record::claim_kind::ClaimKind;
 use muster_protocol::wire::phoenix::encode::ReplyStatus;
 use muster_protocol::wire::topic::event;
 use muster_protocol::wire::websocket::CloseCode;
@@ -195,6 +196,21 @@ impl ClientPush<'_> {
         .await
     }
 
+    /// Ends a task whose provider has not asked for a claim, and waits for the commit. Its chunks do
+    /// not pass through the dispatcher, so the socket's next chunk could otherwise overtake the ending.
+    async fn finish_unclaimed(
+        self,
+        caller: ClaimCaller,
+        task_id: TaskId,
+        options: FinishOptions,
+        outcome: TaskOutcome,
+    ) -> Result<PushReply, Refusal> {
+        let calls = &self.socket.core.queues.calls;
+        let action = options.into_action(outcome)?;
+        calls.call(caller, task_id, options.attempt, action).await?;
+        Ok(PushReply::Now(Json::empty_object()))
+    }
+
     async fn finish(
         self,
         caller: ClaimCaller,
@@ -206,28 +222,21 @@ impl ClientPush<'_> {
         let outcome = outcome.apply_size_limits(&self.socket.core.limits)?;
         attach_output(&core.context, caller.agent, task_id, &outcome.document).await?;
 
-        // A task either comes from a queue or is sent directly to an agent, and the two kinds end
-        // differently. If this node knows of a claim on the task, the task came from a queue.
-        // Otherwise, look up which kind it is.
         let is_known_claim = core
             .queues
             .calls
             .renew_in_memory(caller, task_id, options.attempt)
             .is_some();
         if !is_known_claim {
+            // Only a task with renewable claims can have former workers, whose late results may
+            // still count. Any other task is hidden from all agents but its provider.
             let parties = core.streams.parties(task_id).await?;
-            let parties =
-                parties.filter(|parties| parties.is_queued || parties.provider == caller.agent);
-            if !parties.ok_or(ErrorCode::NotFound)?.is_queued {
-                // The task was sent directly to this agent, so there is no claim to end.
-                let agent_id = Some(caller.agent);
-                return Box::pin(
-                    core.tasks
-                        .completion
-                        .finish(task_id, outcome, agent_id, agent_id),
-                )
-                .await
-                .map(|_| PushReply::Now(Json::empty_object()));
+            let parties = parties.ok_or(ErrorCode::NotFound)?;
+            if parties.claim != ClaimKind::Renewable {
+                if parties.provider != caller.agent {
+                    return Err(ErrorCode::NotFound.into());
+                }
+                return Box::pin(self.finish_unclaimed(caller, task_id, options, outcome)).await;
             }
         }
 

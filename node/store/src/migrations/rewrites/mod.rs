@@ -11,6 +11,7 @@
 pub mod answer_times;
 pub mod capability_index;
 pub mod cron_expressions;
+pub mod direct_tasks;
 pub mod erasure_indexes;
 pub mod file_holds;
 mod json_object;

@@ -180,7 +180,7 @@ mod tests {
         for add_fact in decoys::FACTS {
             let mut record = decoys::record();
             add_fact(&mut record);
-            assert_eq!(stored(&record).flags(), flags::of(Some(&record)));
+            assert_eq!(stored(&record).flags(), flags::of(&record));
             all_flags |= stored(&record).flags();
         }
         assert_eq!(all_flags, (1 << 14) - 1);

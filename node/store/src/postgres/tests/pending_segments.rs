@@ -33,13 +33,6 @@ fn count_segments(server: &Server) -> String {
     server.query(DATABASE, "SELECT count(*) FROM stream_segments")
 }
 
-async fn cancel(store: &Store, (task, epoch): (TaskId, u64)) {
-    store
-        .finish_task(conformance::streams::cancel(task, epoch, 20, 60))
-        .await
-        .unwrap();
-}
-
 /// Makes the segment pending, until the returned connection commits.
 async fn hold_back(server: &Server) -> tokio_postgres::Client {
     let _hidden = server.query(DATABASE, HIDE);
@@ -98,7 +91,7 @@ async fn its_keys_are_not_taken_for_unused_and_other_streams_go_on() {
 async fn neither_erasure_nor_retention_leaves_it_behind() {
     let (server, store, streams) = Box::pin(with_segment()).await;
     let erase = || store.erase_tasks(TaskSelection::One(streams[0].0));
-    cancel(&store, streams[0]).await;
+    cancel_task(&store, streams[0].0, 60).await;
     let worker = hold_back(&server).await;
     assert!(erase().await.is_err());
     assert!(
@@ -134,7 +127,7 @@ async fn a_lost_one_keeps_neither_its_task_from_ending_nor_its_chunks_from_expir
         [vec![chunk(1)], (2..=20).map(Chunk::lost).collect()].concat()
     );
     assert_eq!(store.seqs_of_keys(id, &["k7".into()]).await, Ok(Vec::new()));
-    cancel(&store, (id, head.epoch)).await;
+    cancel_task(&store, id, 60).await;
 
     // Delete the segment again, so that the purge is the first operation to find it missing.
     let _lost = server.query(DATABASE, "DELETE FROM stream_segments");

@@ -41,9 +41,9 @@ pub use self::memtable::{Memtable, concat_chunks, newest};
 use self::replay::ReplayedJournal;
 pub(crate) use self::replay::replay;
 use super::streams;
+use crate::append::checkpoints;
 use crate::append::head::StoredStreamHead;
-use crate::append::{BeginTasks, checkpoints};
-use crate::sql::sqlite::{SqliteConnection, execute, sql_error};
+use crate::sql::sqlite::{SqliteConnection, sql_error};
 use crate::sql::{Sql, ready};
 use crate::types::StreamAppend;
 use crate::{StoreError, StoreResult};
@@ -64,7 +64,6 @@ const BYPASS_JOURNAL_BYTES: usize = 16 * 1024;
 
 /// The writer's journal state.
 pub struct ChunkJournal {
-    begin_tasks: BeginTasks,
     memtable: Arc<Mutex<Memtable>>,
     /// The memtable size above which a compaction begins.
     bytes_max: usize,
@@ -112,13 +111,8 @@ impl ChunkJournal {
     ///
     /// # Errors
     /// Fails if the database cannot be read.
-    pub fn load(
-        connection: &Connection,
-        bytes_max: usize,
-        begin_tasks: BeginTasks,
-    ) -> StoreResult<Self> {
+    pub fn load(connection: &Connection, bytes_max: usize) -> StoreResult<Self> {
         let mut journal = Self {
-            begin_tasks,
             memtable: Arc::default(),
             bytes_max,
             staged: StagedChanges::default(),
@@ -186,7 +180,8 @@ impl ChunkJournal {
         if append.epoch < current_head.epoch || !current_head.admits(&append) {
             return Err(StoreError::Fenced);
         }
-        if head.is_none() && streams::is_task_deleted(connection, append.task)? {
+        // A stream without a row was not closed when its task ended.
+        if head.is_none() && !streams::is_task_open(connection, append.task)? {
             return Err(StoreError::Fenced);
         }
 
@@ -203,9 +198,8 @@ impl ChunkJournal {
             return Err(StoreError::Fenced);
         }
 
-        let is_first = head.is_none_or(|head| head.last_seq == 0);
-        if is_first || append.begins_task {
-            begin_stream_and_task(database, &append, is_first, self.begin_tasks)?;
+        if current_head.last_seq == 0 {
+            streams::create_stream(connection, append.task, append.epoch)?;
         }
         if append.step_data.is_some() {
             ready(checkpoints::save_appended(&sql, &[&append]))?;
@@ -453,40 +447,6 @@ impl ChunkJournal {
         // The chunks are freed only after the lock has been released.
         drop(moved);
     }
-}
-
-/// Creates the stream's row for its first append, and starts the task if the append requests that.
-fn begin_stream_and_task(
-    database: &SqliteConnection,
-    append: &StreamAppend,
-    is_first: bool,
-    begin_tasks: BeginTasks,
-) -> StoreResult<()> {
-    let connection = &*database.lock();
-    execute(connection, "SAVEPOINT beginning")?;
-    let mut result = if is_first {
-        streams::create_stream(connection, append.task, append.epoch)
-    } else {
-        Ok(())
-    };
-    if result.is_ok() && append.begins_task {
-        result = ready(begin_tasks(
-            &Sql::Sqlite(database),
-            &[(append.task, append.now)],
-        ))
-        .and_then(|unstartable_tasks| {
-            unstartable_tasks
-                .get(&append.task)
-                .map_or(Ok(()), |status| Err(StoreError::WrongStatus(*status)))
-        });
-    }
-
-    if result.is_err() {
-        execute(connection, "ROLLBACK TO beginning")?;
-    }
-
-    execute(connection, "RELEASE beginning")?;
-    result
 }
 
 /// Selects the next chunks that a compaction moves from the journal to the permanent tables. Each

@@ -16,7 +16,6 @@ use crate::Store;
 use crate::conformance::{append, template};
 use crate::damage::Damage;
 use crate::sql::{Sql, ready, transaction, values};
-use crate::tables::tasks::writes::start_streaming_tasks;
 
 fn task(number: u8) -> TaskId {
     TaskId::from_bytes([number; 16])
@@ -36,7 +35,6 @@ fn appended(task: TaskId, epoch: u64, chunks: Vec<Chunk>) -> StreamAppend {
         task,
         epoch,
         chunks,
-        begins_task: false,
         step_data: None,
         urgency: CommitUrgency::Urgent,
         now: Timestamp::from_unix_ms(0),
@@ -151,8 +149,7 @@ impl Subject {
             .pragma_update(None, "foreign_keys", false)
             .unwrap();
 
-        let journal =
-            ChunkJournal::load(&connection.lock(), bytes_max, start_streaming_tasks).unwrap();
+        let journal = ChunkJournal::load(&connection.lock(), bytes_max).unwrap();
         connection.lock().execute_batch("BEGIN").unwrap();
         Self {
             connection,
@@ -184,9 +181,7 @@ impl Subject {
     fn crash(&mut self, bytes_max: usize, anew: bool) {
         self.connection.lock().execute_batch("ROLLBACK").unwrap();
         if anew {
-            self.journal =
-                ChunkJournal::load(&self.connection.lock(), bytes_max, start_streaming_tasks)
-                    .unwrap();
+            self.journal = ChunkJournal::load(&self.connection.lock(), bytes_max).unwrap();
         } else {
             self.journal.reload(&self.connection.lock()).unwrap();
         }
@@ -392,7 +387,7 @@ fn a_transaction_that_ended_by_itself_leaves_no_row() {
         .query_row("SELECT count(*) FROM chunk_journal", [], |row| row.get(0))
         .unwrap();
     assert_eq!(rows, 0);
-    assert!(ChunkJournal::load(&subject.connection.lock(), 0, start_streaming_tasks).is_ok());
+    assert!(ChunkJournal::load(&subject.connection.lock(), 0).is_ok());
 }
 
 #[test]
@@ -509,6 +504,24 @@ fn chunks_of_a_deleted_task_are_neither_restored_nor_taken() {
             subject.journal.append(&subject.connection, first())
         ),
         (0, Err(StoreError::Fenced))
+    );
+}
+
+#[test]
+fn an_ended_task_without_a_stream_takes_no_chunks() {
+    let mut subject = Subject::new(usize::MAX);
+    let ended = "INSERT INTO tasks (id, status, client, provider, capability, input, created_at, updated_at, ended_at)
+        VALUES (?1, 'cancelled', ?1, ?1, '', '', 0, 0, 0)";
+    subject
+        .connection
+        .execute(ended, &values![task(1)])
+        .unwrap();
+
+    let first = appended(task(1), 1, vec![chunk(1, None, 10)]);
+    assert_eq!(subject.append(first), Err(StoreError::Fenced));
+    assert_eq!(
+        streams::read_head(&subject.connection.lock(), task(1)),
+        Ok(None)
     );
 }
 

@@ -206,7 +206,7 @@ impl Store {
     }
 
     /// Lists how many tasks each capability has. The list has two parts, each with up to `limit`
-    /// entries. The first part contains the capabilities that have queued tasks. The second
+    /// entries. The first part contains the capabilities that have open tasks. The second
     /// contains the capabilities that active agents offer, with counts of zero.
     ///
     /// Within each part, the entries of agents that have no owner come last. A capability may

@@ -9,6 +9,9 @@
 //! * `limited` while a rule keeps the task from starting. The status "held" selects these tasks,
 //!   and also the tasks that have a hold.
 //!
+//! A task whose provider asks for no claim needs no worker, so it counts as neither waiting nor
+//! running in a queue. See [`is_entry_of_task`].
+//!
 //! A task's `provider` is [`NOBODY`] if it has none yet.
 
 use muster_protocol::admin::payment::TaskPayment;
@@ -33,6 +36,7 @@ use crate::StoreError;
 use crate::sql::pages::{page_rows, saturating_i64, seq_to_cursor, seq_upper_bound};
 use crate::sql::{Row, Sql, SqlFailure, Value, values};
 use crate::tables::lists::{ListBuilder, ListQueries};
+use crate::tables::tasks::flags::TaskFlag;
 use crate::tables::tasks::lists::TaskListBuilder;
 use crate::tables::tasks::{damaged, selection};
 use crate::tables::webhooks::MAY_SEND;
@@ -59,13 +63,23 @@ const PREVIEW_CHARS: usize = 80;
 const WEBHOOK_STATUS: &str = "CASE WHEN h.disabled_at IS NOT NULL THEN 'disabled'
     WHEN h.failing_since IS NOT NULL THEN 'failing' ELSE 'active' END";
 
+/// Returns the SQL condition that `w` is the entry of the task `t`. The entry is ignored while it only
+/// shows that the provider may begin, or has begun, without asking for a claim.
+fn is_entry_of_task() -> String {
+    format!(
+        "w.id = t.id AND NOT ({} AND w.phase IN ('queued', 'claimed') AND w.hold_reason IS NULL)",
+        TaskFlag::RunsUnclaimed.is_set("t")
+    )
+}
+
 fn open_tasks(filter: &ListFilter) -> AdminSelect {
     let index = if filter.agent.is_none() {
         " INDEXED BY tasks_open"
     } else {
         ""
     };
-    let mut select = AdminSelect::from(&format!("tasks t{index} LEFT JOIN work w ON w.id = t.id"));
+    let is_entry = is_entry_of_task();
+    let mut select = AdminSelect::from(&format!("tasks t{index} LEFT JOIN work w ON {is_entry}"));
     select.and(IS_OPEN);
     select.restrict_to_user(filter.user, &["t.client_owner"], &["t.provider"]);
     select.restrict_to_agent(filter.agent, &["t.client", "t.provider"]);
@@ -178,9 +192,10 @@ async fn task_rows(
 ) -> AdminPageResult {
     let reader = TaskReader::administrator(query.filter.user);
     let stuck = select.bind(IS_STUCK, query.stuck_before);
+    let is_entry = is_entry_of_task();
     let columns = format!(
         "t.queue, CASE WHEN t.capability = '{ON_DIRECT_FROM_PEERS}' THEN t.metadata END, t.id, t.status, t.capability, t.client, t.provider,
-        EXISTS (SELECT 1 FROM work w WHERE w.id = t.id AND {IS_QUEUED}), {IS_OPEN} AND ({stuck}), {INPUT_PREFIX},
+        EXISTS (SELECT 1 FROM work w WHERE {is_entry} AND {IS_QUEUED}), {IS_OPEN} AND ({stuck}), {INPUT_PREFIX},
         t.external_client, t.ended_at - t.created_at, t.created_at, t.updated_at, t.tags, t.price, t.escrow, t.parent"
     );
     select

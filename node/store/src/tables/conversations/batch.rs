@@ -175,11 +175,7 @@ pub async fn steered_turn(sql: &Sql<'_>, id: TaskId) -> Result<SteeredTurn, SqlF
     stream_output::lock(sql, id).await?;
     let task = reads::task(sql, id).await?;
 
-    let has_named_provider = task
-        .queue
-        .as_ref()
-        .is_some_and(|record| record.options.policy.has_named_provider);
-    let provider = if has_named_provider {
+    let provider = if task.queue.options.policy.has_named_provider {
         Box::pin(agents::find_agent(sql, task.provider)).await?
     } else {
         None

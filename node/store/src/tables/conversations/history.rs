@@ -249,9 +249,7 @@ async fn read_turns(
 
         // Take the id of the previous turn from the table `turns`. The task's queue record normally
         // has that id too, but loses it if the record is corrupt.
-        if let Some(record) = &mut task.queue {
-            record.links.previous = row.take()?;
-        }
+        task.queue.links.previous = row.take()?;
 
         Ok(StoredTurn {
             task,
@@ -270,11 +268,7 @@ async fn read_turns(
     turns.sort_by_cached_key(|turn| ids.iter().position(|id| *id == turn.task.id));
 
     let predecessor_key = |turn: &StoredTurn| {
-        let previous = turn
-            .task
-            .queue
-            .as_ref()
-            .and_then(|record| record.links.previous);
+        let previous = turn.task.queue.links.previous;
         previous.map_or(*request.conversation.as_bytes(), |previous| {
             *previous.as_bytes()
         })
@@ -393,11 +387,7 @@ async fn save_fold_if_needed(sql: &Sql<'_>, task: &Task) -> Result<(), SqlFailur
     // The parent still needs this child's stream in two cases. If `wakes_parent` is set, the parent
     // forwards the stream to its own readers. If the child's output is `null`, the stream itself is
     // the child's result.
-    let is_relayed = task
-        .queue
-        .as_ref()
-        .is_some_and(|record| record.wakes_parent);
-    let is_needed = is_relayed || task.output == Some(Json::null());
+    let is_needed = task.queue.wakes_parent || task.output == Some(Json::null());
     if fold.bytes > CHILD_FOLD_BYTES_MAX || !is_needed {
         return Ok(());
     }

@@ -214,18 +214,16 @@ async fn change_record(
     task: TaskId,
     change: impl FnOnce(&mut QueueRecord),
 ) -> Result<(), SqlFailure> {
-    let Some(mut record) = reads::without_input(sql, task).await?.queue else {
-        return Ok(());
-    };
-
+    let mut record = reads::without_input(sql, task).await?.queue;
     change(&mut record);
+
     let update = "UPDATE tasks SET queue = ?2, flags = ?3, conversation = ?4, updated_at = updated_at + 1 WHERE id = ?1";
     sql.execute(
         update,
         &values![
             task,
             Json::from_value(&record),
-            flags::of(Some(&record)),
+            flags::of(&record),
             record.links.conversation
         ],
     )

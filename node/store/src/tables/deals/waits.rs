@@ -42,7 +42,7 @@ pub async fn lock_task(sql: &Sql<'_>, writes: &DealWrites) -> Result<(), SqlFail
         return Ok(());
     };
 
-    let task = locks::lock_direct_task(sql, wait.task).await?;
+    let task = locks::lock_task(sql, wait.task).await?;
     check_worker(&task, wait.agent, None)
         .map_err(|refusal| StoreError::Refused(Box::new(refusal)))?;
     Ok(())

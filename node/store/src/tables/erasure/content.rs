@@ -82,9 +82,7 @@ pub async fn erase(sql: &Sql<'_>, mut ended: Vec<Task>) -> Result<(), SqlFailure
     erase_related_rows(sql, &[Value::ids(ids)]).await?;
 
     for task in &mut ended {
-        let Some(record) = &mut task.queue else {
-            continue;
-        };
+        let record = &mut task.queue;
 
         // Unlink the task from its conversation. Otherwise the task would seem to belong to any
         // later conversation with the same name, because that conversation would get the same id.
@@ -105,8 +103,8 @@ pub async fn erase(sql: &Sql<'_>, mut ended: Vec<Task>) -> Result<(), SqlFailure
         Vec::from(values![
             task.id,
             task.error.as_ref().map(generic_error),
-            task.queue.as_ref().map(Json::from_value),
-            flags::of(task.queue.as_deref())
+            Json::from_value(&task.queue),
+            flags::of(&task.queue)
         ])
     };
     sql.defer_each(erase, &ended.iter().map(row).collect::<Vec<_>>())

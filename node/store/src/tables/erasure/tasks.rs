@@ -94,9 +94,7 @@ pub async fn find_expired_tasks(
 /// Returns the open tasks among a task, its ancestors and the descendants that would be erased with it.
 pub async fn open_relatives(sql: &Sql<'_>, id: TaskId) -> Result<Vec<TaskId>, SqlFailure> {
     let record = reads::without_input(sql, id).await?.queue;
-    let ancestors = record
-        .map(|record| record.links.ancestors)
-        .unwrap_or_default();
+    let ancestors = record.links.ancestors;
 
     let side = boundary::side("c");
     let query = format!(

@@ -138,7 +138,7 @@ pub async fn record_answer(
 ) -> Result<Option<Handoff>, SqlFailure> {
     // The row locks serialize concurrent answers. The task is locked before the handoff, because a
     // deletion locks them in that order.
-    let task = locks::lock_direct_task(sql, handoff(sql, id).await?.task).await?;
+    let task = locks::lock_task(sql, handoff(sql, id).await?.task).await?;
     let query = format!("SELECT {COLUMNS} FROM handoffs WHERE message = ?1 FOR UPDATE");
     let stored = sql.one(&query, &values![id], read_handoff).await?;
     let answered = match stored.with_response(answer, &task, now) {
@@ -158,13 +158,13 @@ pub async fn record_answer(
     ];
     sql.execute(update, &values).await?;
 
-    // If the task is queued, also record the acceptance in its queue record (the JSON column
-    // `queue`).
-    if !is_declined && let Some(mut record) = task.queue {
+    // The provider's workers may claim the task once its record shows the acceptance.
+    if !is_declined {
+        let mut record = task.queue;
         record.handoff = Some(HandoffStage::Accepted);
         sql.defer(
             "UPDATE tasks SET queue = ?2, flags = ?3 WHERE id = ?1",
-            &values![task.id, Json::from_value(&record), flags::of(Some(&record))],
+            &values![task.id, Json::from_value(&record), flags::of(&record)],
         )
         .await?;
     }

@@ -28,6 +28,7 @@ use muster_protocol::signing::statement::Digest;
 use muster_protocol::tasks::damage::PLACEHOLDER;
 use muster_protocol::webhooks::WebhookEvent;
 
+use super::tasks::flags::TaskFlag;
 use super::webhooks;
 use crate::damage::Damage;
 use crate::sql::pages::{placeholders, saturating_i64};
@@ -303,10 +304,14 @@ async fn decline_handoffs(
     include_started: bool,
     now: Timestamp,
 ) -> Result<(), SqlFailure> {
-    let decline = "UPDATE handoffs SET declined_at = ?3, reason = ?2, to_cancel = true
+    // A task that has started is pending again after a release or a retry.
+    let has_workers = TaskFlag::HasWorkers.is_set("tasks");
+    let decline = format!(
+        "UPDATE handoffs SET declined_at = ?3, reason = ?2, to_cancel = true
         WHERE message = ?1 AND accepted_at IS NULL AND declined_at IS NULL AND EXISTS
             (SELECT 1 FROM tasks WHERE id = handoffs.task AND provider = handoffs.to_agent
-                AND (status = 'pending' OR ?4 AND status = 'in_progress'))";
+                AND (status = 'pending' AND NOT {has_workers} OR ?4 AND status IN ('pending', 'in_progress')))"
+    );
     let row = |(message, reason): &(MessageId, Option<&str>)| {
         Vec::from(values![
             *message,
@@ -316,7 +321,7 @@ async fn decline_handoffs(
         ])
     };
     sql.execute_for_each(
-        decline,
+        &decline,
         &messages_with_reasons.iter().map(row).collect::<Vec<_>>(),
     )
     .await?;

@@ -1,5 +1,5 @@
 //! Runs a batch, which is one transaction that stores new tasks, applies workers' requests and
-//! assigns queued tasks to workers. The [`Assigner`] makes all decisions. This file reads the rows
+//! assigns waiting tasks to workers. The [`Assigner`] makes all decisions. This file reads the rows
 //! that the assigner needs, and writes the results.
 //!
 //! A *scan* reads the next jobs of a lane for idle workers.
@@ -19,12 +19,12 @@ use muster_protocol::queues::open_limits::tasks_to_check;
 use muster_protocol::queues::planner::LaneScan;
 use muster_protocol::queues::relations::MissingRecords;
 use muster_protocol::rules::admission::RuleChanges;
-use muster_protocol::rules::counter_requests::CounterPurpose;
 use muster_protocol::rules::limit_counter::LimitCounterId;
 use muster_protocol::rules::rulebook::Rulebook;
 use muster_protocol::tasks::lifecycle::event::{JobEffect, JobEvent};
 use muster_protocol::tasks::lifecycle::job::Job;
 use muster_protocol::tasks::position::LaneCursor;
+use muster_protocol::tasks::record::TaskStatus;
 
 use super::{blocked, progress_owners, reassignments, workers};
 use crate::StoreError;
@@ -224,6 +224,11 @@ async fn warn_originals_of_cleanups(
 fn agents_ending_tasks(batch: &Batch) -> Vec<AgentId> {
     let agents = batch.events.iter().filter_map(|(_, event)| match event {
         JobEvent::WorkerCall(worker, _, action) if action.reports_outcome() => Some(worker.agent),
+        JobEvent::End {
+            outcome,
+            by,
+            provider,
+        } if outcome.status != TaskStatus::Cancelled => provider.or(*by),
         _ => None,
     });
     agents.collect::<BTreeSet<_>>().into_iter().collect()
@@ -286,7 +291,7 @@ async fn decide(
 
     loop {
         if let Some(scanned) = scanned {
-            Box::pin(assign_scanned(sql, &mut assigner, loader, scanned)).await?;
+            assign_scanned(&mut assigner, loader.locks, scanned);
         }
         let Some(scan) = scans.next() else { break };
         scanned = read_scan(sql, &mut assigner, Some(scan)).await?;
@@ -404,40 +409,27 @@ async fn read_scan<'a>(
     Ok(Some(ScannedJobs { scan, cursor, rows }))
 }
 
-async fn assign_scanned(
-    sql: &Sql<'_>,
+fn assign_scanned(
     assigner: &mut Assigner<'_>,
-    loader: &mut LimitCounterLoader<'_>,
+    locks: LockPolicy,
     ScannedJobs {
         scan,
         mut cursor,
         mut rows,
     }: ScannedJobs<'_>,
-) -> Result<(), SqlFailure> {
+) {
     // A job is skipped if another transaction has locked one of the job's limit counters. Such a
     // lock is normally brief, so the queue is then scanned again. With `LockPolicy::Skip`, however,
     // some transaction is known to be holding locks for a long time, so the skipped jobs wait for
     // the next regular poll.
     if let Some(position) = assigner.skip_rows_with_locked_counters(&mut rows)
-        && loader.locks == LockPolicy::Wait
+        && locks == LockPolicy::Wait
     {
         assigner.scan_again(scan.lane, position);
     }
 
     assigner.assign_queued(&mut cursor, rows);
-
-    // Idle workers can also claim direct tasks, which are addressed to their agent and not queued.
-    if assigner.needs_direct_tasks(&cursor) {
-        let jobs = locks::lock_claimable_direct(sql, scan.lane, cursor.limit).await?;
-        for job in &jobs {
-            assigner.request_counters_for_claim(job, CounterPurpose::DecideOnJob);
-        }
-        load_limit_counters(sql, assigner, loader).await?;
-        assigner.assign_direct(&mut cursor, jobs);
-    }
-
     assigner.end_scan(cursor);
-    Ok(())
 }
 
 /// A task that a worker has just claimed may have run before. For each such task, reads the stream

@@ -123,10 +123,7 @@ impl NeededRows {
             }
         }
 
-        let Some(links) = task.queue.as_ref().map(|record| &record.links) else {
-            return;
-        };
-
+        let links = &task.queue.links;
         if let Some(conversation) = links.conversation {
             self.add(CONVERSATIONS, conversation.as_bytes(), task.id);
         }

@@ -25,7 +25,6 @@ use muster_protocol::base::time::Timestamp;
 use muster_protocol::queues::batch::{Batch, BatchResult};
 use muster_protocol::queues::matching::CandidateAgent;
 use muster_protocol::tasks::lifecycle::job::Job;
-use muster_protocol::tasks::position::LANE_START;
 use muster_protocol::tasks::record::Task;
 use muster_protocol::tasks::record::queue_record::{Lane, QueueAudience};
 use smol_str::SmolStr;
@@ -165,8 +164,8 @@ async fn write_to_postgres(
 }
 
 impl Store {
-    /// Stores a new queued task, as `create_task` does for other tasks. Build `job` with
-    /// [`Job::new_task`]. `min_position` is a lower bound on the positions in the job's lane.
+    /// Stores a new task in its own transaction, as `create_task` does. Build `job` with
+    /// [`Job::new_task`]. `floor` is a lower bound on the positions in the job's lane.
     /// Returns the job's position if the job is now waiting for a worker.
     pub async fn queue_task(&self, mut job: Box<Job>, floor: i64) -> StoreResult<Option<i64>> {
         // The queue can share workers fairly among groups of tasks, such as one group per customer.
@@ -267,54 +266,19 @@ impl Store {
 
     /// Returns the lowest position of a waiting job in each of `lanes`. Lanes without waiting jobs
     /// are left out.
-    ///
-    /// Each agent also has its own lane, for the tasks that are addressed to it. Those lanes are
-    /// checked only if `include_addressed` is set. They are reported with position 0 if the agent
-    /// has pending tasks.
-    pub async fn lowest_positions(
-        &self,
-        lanes: Vec<Lane>,
-        includes_provider_lanes: bool,
-    ) -> StoreResult<Vec<(Lane, i64)>> {
+    pub async fn lowest_positions(&self, lanes: Vec<Lane>) -> StoreResult<Vec<(Lane, i64)>> {
         let positions = self
             .read(transaction!(
                 |sql| reads::lowest_positions(sql, &lanes).await
             ))
             .await?;
-        let mut found: Vec<_> = positions
-            .iter()
-            .filter_map(|(lane, position)| Some((*lane, (*position)?)))
-            .collect();
-
-        // Each agent has its own lane (queue), whose id is the agent's id. An agent can also have
-        // direct tasks, which are addressed to the agent but are in no lane. The agent's workers
-        // can take those tasks too. So if there are any, report the agent's lane as having work
-        // even if the lane itself is empty.
-        if includes_provider_lanes && found.len() < positions.len() {
-            let empty_lanes: Vec<_> = positions
-                .iter()
-                .filter(|(_, position)| position.is_none())
-                .map(|(lane, _)| *lane)
-                .collect();
-            let read =
-                transaction!(|sql| reads::providers_with_direct_tasks(sql, &empty_lanes).await);
-            let providers = match &self.database {
-                Backend::Embedded(_) => self.read(read).await?,
-                Backend::Postgres(database) => {
-                    TypedExecution::new(database.read_by_key(read.statements)).await?
-                }
-            };
-            found.extend(
-                providers
-                    .into_iter()
-                    .map(|provider| (provider, LANE_START.0)),
-            );
-        }
-
-        Ok(found)
+        Ok(positions
+            .into_iter()
+            .filter_map(|(lane, position)| Some((lane, position?)))
+            .collect())
     }
 
-    /// A page of the lanes that have waiting work.
+    /// A page of the lanes that have waiting work, without the lanes of single agents.
     pub async fn lanes_after(&self, after: Lane, limit: usize) -> StoreResult<Vec<Lane>> {
         self.read(transaction!(
             |sql| reads::lanes_after(sql, after, limit).await

@@ -15,7 +15,6 @@ use muster_protocol::tasks::record::queue_record::Lane;
 use crate::sql::pages::{build_page, capped_count_query, id_list_table, id_upper_bound, page_rows};
 use crate::sql::{Row, Sql, SqlFailure, Value, values};
 use crate::tables::tasks::columns::{LIST_COLUMNS, WITHOUT_INPUT, read_task};
-use crate::tables::tasks::jobs::locks::claimable_direct_sql;
 use crate::tables::tasks::reads;
 use crate::types::{DueWork, LaneCount, PageRequest, ResultPage};
 
@@ -60,23 +59,8 @@ pub async fn lowest_positions(
     .await
 }
 
-/// Returns the providers that have direct tasks (tasks outside any queue) for their workers to
-/// claim.
-pub async fn providers_with_direct_tasks(
-    sql: &Sql<'_>,
-    providers: &[Lane],
-) -> Result<Vec<Lane>, SqlFailure> {
-    let query = format!(
-        "SELECT wanted.value FROM {} WHERE (SELECT id FROM {} LIMIT 1) IS NOT NULL",
-        id_list_table(sql.dialect()),
-        claimable_direct_sql(sql, "wanted.value")
-    );
-    sql.many(&query, &[Value::Ids(providers.to_vec())], |row| row.take())
-        .await
-}
-
-/// Lists the lanes that have waiting jobs, except wait lanes. The recursive query jumps from lane
-/// to lane in the index, instead of reading every job.
+/// Lists the lanes that have waiting jobs, except wait lanes and the providers' own lanes. The
+/// recursive query jumps from lane to lane in the index, instead of reading every job.
 pub async fn lanes_after(
     sql: &Sql<'_>,
     after: Lane,
@@ -86,7 +70,7 @@ pub async fn lanes_after(
             SELECT ?1::uuid UNION ALL
             SELECT (SELECT w.lane FROM work w WHERE w.lane > lanes.lane AND w.lane < ?3 AND w.turn IS NOT NULL ORDER BY w.lane LIMIT 1)
             FROM lanes WHERE lanes.lane IS NOT NULL
-        ) SELECT lane FROM lanes WHERE lane > ?1 LIMIT ?2";
+        ) SELECT lane FROM lanes WHERE lane > ?1 AND (SELECT 1 FROM agents WHERE agents.id = lanes.lane) IS NULL LIMIT ?2";
     sql.many(query, &values![after, limit, FIRST_WAIT_LANE], |row| {
         row.take()
     })

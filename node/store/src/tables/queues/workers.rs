@@ -1,4 +1,4 @@
-//! Reads the agents that work on queued tasks, and their claims.
+//! Reads the agents that work on tasks, and their claims.
 //!
 //! A claim that was made over a socket lasts while the worker is connected. The column
 //! `work.holder` then names the server process that has the socket, and the table `holders` records
@@ -22,7 +22,7 @@ use smol_str::SmolStr;
 use crate::sql::{Row, Sql, SqlFailure, Value, values};
 use crate::tables::agents::{COLUMNS, read_agent};
 use crate::tables::tasks::damaged;
-use crate::tables::tasks::jobs::locks::IN_PROGRESS;
+use crate::tables::tasks::jobs::locks::{IN_PROGRESS, is_renewable};
 use crate::types::OrphanedClaim;
 
 const TEAM_WORKERS: &str = "team_workers JOIN team_members USING (agent, team)";
@@ -181,14 +181,16 @@ pub async fn agents_with_capability(
     sql.many(query, &parameters, |row| row.take()).await
 }
 
-/// Returns those of the agents that hold a lease.
+/// Returns those of the agents that hold a lease. A task that an agent runs without asking for a
+/// claim does not count, because it does not show that the agent is alive.
 pub async fn agents_with_leases(
     sql: &Sql<'_>,
     agents: &[AgentId],
 ) -> Result<Vec<AgentId>, SqlFailure> {
     let query = format!(
         "SELECT (SELECT provider FROM tasks WHERE tasks.id = work.id) FROM work
-        WHERE id = ANY(ARRAY({IN_PROGRESS})) AND phase = 'claimed' AND holder IS NULL GROUP BY 1"
+        WHERE id = ANY(ARRAY({IN_PROGRESS})) AND phase = 'claimed' AND holder IS NULL AND {} GROUP BY 1",
+        is_renewable("work")
     );
     let parameters = [Value::ids(agents.iter().copied())];
     sql.many(&query, &parameters, |row| row.take()).await
@@ -211,6 +213,7 @@ pub async fn claims_of_socket(
     sql.many(&query, &values, read).await
 }
 
+/// Counts each agent's claims, except the unlimited ones, which occupy none of its workers.
 pub async fn count_claims(
     sql: &Sql<'_>,
     agents: Vec<AgentId>,
@@ -221,7 +224,8 @@ pub async fn count_claims(
 
     let query = format!(
         "SELECT (SELECT provider FROM tasks WHERE tasks.id = work.id), count(*) FROM work
-        WHERE id = ANY(ARRAY({IN_PROGRESS})) AND phase = 'claimed' GROUP BY 1"
+        WHERE id = ANY(ARRAY({IN_PROGRESS})) AND phase = 'claimed' AND {} GROUP BY 1",
+        is_renewable("work")
     );
     sql.many(&query, &[Value::ids(agents)], |row| {
         Ok((row.take()?, row.take()?))
@@ -233,7 +237,8 @@ pub async fn count_claims(
 /// that is not tied to a socket, and that the worker must renew.
 pub async fn leased_load(sql: &Sql<'_>, agent: AgentId) -> Result<WorkerLoad, SqlFailure> {
     let query = format!(
-        "SELECT id, state FROM work WHERE id = ANY(ARRAY({IN_PROGRESS})) AND phase = 'claimed' AND holder IS NULL"
+        "SELECT id, state FROM work WHERE id = ANY(ARRAY({IN_PROGRESS})) AND phase = 'claimed' AND holder IS NULL AND {}",
+        is_renewable("work")
     );
     let read = |row: &mut Row<'_>| {
         let id = row.take()?;

@@ -63,7 +63,7 @@ const BLOCKING_COUNTERS_MAX: usize = 16_384;
 pub struct RuleCache {
     rules: Mutex<Arc<Rulebook>>,
     has_webhooks: AtomicBool,
-    /// The counters of usage limits that have recently blocked jobs (queued tasks). A queue
+    /// The counters of usage limits that have recently blocked jobs. A queue
     /// transaction normally reads a usage counter without locking it. It does lock the counters in
     /// this set, because they are likely to block jobs again.
     blocking_counters: Cache<LimitCounterId, ()>,

@@ -49,14 +49,11 @@ pub async fn leave_conversation(sql: &Sql<'_>, ids: &[TaskId]) -> Result<(), Sql
     let mut rows = Vec::new();
     for task in lock_tasks(sql, ids).await? {
         let mut record = task.queue;
-        if let Some(record) = &mut record {
-            record.links.conversation = None;
-        }
-        let flags = flags::of(record.as_deref());
+        record.links.conversation = None;
         rows.push(Vec::from(values![
             task.id,
-            record.as_ref().map(Json::from_value),
-            flags
+            Json::from_value(&record),
+            flags::of(&record)
         ]));
     }
 
@@ -127,18 +124,16 @@ async fn detach(sql: &Sql<'_>, detached: &[DetachedTask]) -> Result<(), SqlFailu
         let is_new_root = task.id == plan.new_root;
         let parent = task.parent().filter(|_| !is_new_root);
         let root = (!is_new_root).then_some(plan.new_root);
-        if let Some(record) = &mut task.queue {
-            let ancestors = record.links.ancestors.iter();
-            let count = ancestors.take_while(|id| **id != plan.new_root).count();
-            record.links.drop_ancestors(count);
-        }
+        let ancestors = task.queue.links.ancestors.iter();
+        let count = ancestors.take_while(|id| **id != plan.new_root).count();
+        task.queue.links.drop_ancestors(count);
 
         // Without the buyer's task, the name would mean the seller's own end user of that name.
         let end_user = task
             .external_client
             .filter(|name| plan.buyers_end_user.as_ref() != Some(name));
-        let record = task.queue.as_ref().map(Json::from_value);
-        let flags = flags::of(task.queue.as_deref());
+        let record = Json::from_value(&task.queue);
+        let flags = flags::of(&task.queue);
         rows.push(Vec::from(values![
             task.id, parent, root, end_user, record, flags
         ]));

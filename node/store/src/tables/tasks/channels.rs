@@ -23,7 +23,7 @@ use muster_protocol::tasks::channel::{
 use muster_protocol::tasks::record::TaskStatus;
 use muster_protocol::tasks::record::progress::{Checkpoint, TaskProgress};
 
-use super::{damaged, reads, writes};
+use super::{damaged, reads};
 use crate::sql::pages::saturating_i64;
 use crate::sql::row::damaged_row_error;
 use crate::sql::{Dialect, Row, Sql, SqlFailure, Value, transaction, values};
@@ -250,9 +250,6 @@ pub async fn put_chunks(
     )
     .await?;
 
-    if !batch.started_tasks.is_empty() {
-        writes::start_tasks(sql, &batch.started_tasks).await?;
-    }
     Ok(results)
 }
 
@@ -399,15 +396,10 @@ pub async fn close_stream(
         validated_state: checked,
         closing,
     } = *close;
-    // Check that the sender may write to this stream. The provider's first write also starts a
-    // pending task.
-    let starts_task = match lock_task(sql, task)
-        .await?
-        .check_write(sender, direction.sender())
-    {
-        Ok(starts_task) => starts_task,
-        Err(refusal) => return Ok(Err(refusal)),
-    };
+    let task_info = lock_task(sql, task).await?;
+    if let Err(refusal) = task_info.check_write(sender, direction.sender()) {
+        return Ok(Err(refusal));
+    }
 
     let current_state = read_streams(sql, Value::ids([task]))
         .await?
@@ -433,9 +425,6 @@ pub async fn close_stream(
     )
     .await?;
 
-    if starts_task {
-        writes::start_tasks(sql, &[(task, now)]).await?;
-    }
     Ok(Ok(()))
 }
 
@@ -452,7 +441,7 @@ pub async fn record_last_seen(
     Ok(())
 }
 
-/// Records the provider's progress, which also starts a pending task.
+/// Records the provider's progress.
 pub async fn set_progress(
     sql: &Sql<'_>,
     task: TaskId,
@@ -460,15 +449,9 @@ pub async fn set_progress(
     progress: &TaskProgress,
     now: Timestamp,
 ) -> Result<Result<(), Refusal>, SqlFailure> {
-    let starts_task = match lock_task(sql, task)
-        .await?
-        .check_write(provider, TaskSide::Provider)
-    {
-        Ok(starts_task) => starts_task,
-        Err(refusal) => return Ok(Err(refusal)),
-    };
-    if starts_task {
-        writes::start_tasks(sql, &[(task, now)]).await?;
+    let task_info = lock_task(sql, task).await?;
+    if let Err(refusal) = task_info.check_write(provider, TaskSide::Provider) {
+        return Ok(Err(refusal));
     }
 
     let update = "UPDATE tasks SET progress_percent = ?1, progress_message = ?2, updated_at = greatest(?3, updated_at + 1)
@@ -489,13 +472,11 @@ pub async fn set_checkpoint(
     new_checkpoint: &Checkpoint,
     now: Timestamp,
 ) -> Result<Result<bool, Refusal>, SqlFailure> {
-    let starts_task = match lock_task(sql, task)
-        .await?
-        .check_write(provider, TaskSide::Provider)
-    {
-        Ok(starts_task) => starts_task,
-        Err(refusal) => return Ok(Err(refusal)),
-    };
+    let task_info = lock_task(sql, task).await?;
+    if let Err(refusal) = task_info.check_write(provider, TaskSide::Provider) {
+        return Ok(Err(refusal));
+    }
+
     let is_new = match new_checkpoint.replaces(checkpoint(sql, task).await?.as_ref()) {
         Ok(is_new) => is_new,
         Err(refusal) => return Ok(Err(refusal)),
@@ -511,9 +492,6 @@ pub async fn set_checkpoint(
         .await?;
     }
 
-    if is_new && starts_task {
-        writes::start_tasks(sql, &[(task, now)]).await?;
-    }
     Ok(Ok(is_new))
 }
 
@@ -539,8 +517,7 @@ impl Store {
     }
 
     /// Adds the chunks of any number of tasks in order, in one transaction. The rules for adding
-    /// them are in [`muster_protocol::tasks::channel::batch::ChannelChunkBatch`]. A chunk from the
-    /// provider also starts its task.
+    /// them are in [`muster_protocol::tasks::channel::batch::ChannelChunkBatch`].
     pub async fn put_channel_chunks(
         &self,
         puts: Vec<PutChunk>,

@@ -14,12 +14,14 @@
 
 use std::sync::LazyLock;
 
-use muster_protocol::base::ids::TaskId;
+use muster_protocol::base::ids::{AgentId, TaskId};
 use muster_protocol::base::json::Json;
+use muster_protocol::base::time::Timestamp;
 use muster_protocol::limits::REPEATED_INPUT_BYTES_MAX;
 use muster_protocol::tasks::record::links::TaskLinks;
 use muster_protocol::tasks::record::payment::{EscrowState, Payment};
 use muster_protocol::tasks::record::progress::{Percent, TaskProgress};
+use muster_protocol::tasks::record::queue_record::QueueRecord;
 use muster_protocol::tasks::record::{Task, TaskStatus};
 
 use super::{damaged, flags};
@@ -58,7 +60,7 @@ macro_rules! columns {
 
 columns! {
     fixed: id, client, client_owner, capability, input, max_price, external_client, metadata, claims, tags, hiring, created_at, price,
-        fee, parent, root, conversation, direct_deadline_at;
+        fee, parent, root, conversation;
     changing: status, provider, output, error, updated_at, ended_at, escrow, progress_percent, progress_message, queue, flags;
 }
 
@@ -101,12 +103,19 @@ pub fn read_task(row: &mut Row<'_>) -> Result<Task, SqlFailure> {
         ancestors,
         ..TaskLinks::default()
     };
+
+    let status = TaskStatus::parse(cells.status.get()?).ok_or_else(damaged_row_error)?;
+    let provider = cells.provider.get()?;
+    let created_at = cells.created_at.get()?;
+    let queue = damaged::read_queue_record(cells.queue, id, links)?
+        .unwrap_or_else(|| default_record(status, provider, created_at));
+
     Ok(Task {
         id,
-        status: TaskStatus::parse(cells.status.get()?).ok_or_else(damaged_row_error)?,
+        status,
         client: cells.client.get()?,
         client_owner: cells.client_owner.get()?,
-        provider: cells.provider.get()?,
+        provider,
         capability: cells.capability.get()?,
         input_omitted: input.is_none(),
         input: input.unwrap_or_else(Json::null),
@@ -125,13 +134,27 @@ pub fn read_task(row: &mut Row<'_>) -> Result<Task, SqlFailure> {
             fee: cells.fee.get()?,
             escrow: EscrowState::parse(cells.escrow.get()?).ok_or_else(damaged_row_error)?,
         },
-        created_at: cells.created_at.get()?,
+        created_at,
         updated_at: cells.updated_at.get()?,
         ended_at: cells.ended_at.get()?,
         progress: percent.map(|percent| TaskProgress { percent, message }),
-        direct_deadline_at: cells.direct_deadline_at.get()?,
-        queue: damaged::read_queue_record(cells.queue, id, links)?,
+        queue,
     })
+}
+
+/// Returns the record of a task whose column `queue` is null. Only a task that named its provider
+/// and ended before release 0.3.0 has such a row.
+fn default_record(
+    status: TaskStatus,
+    provider: AgentId,
+    created_at: Timestamp,
+) -> Box<QueueRecord> {
+    let mut record = QueueRecord::for_named_provider(provider, created_at, None);
+    record.attempt = match status {
+        TaskStatus::Pending | TaskStatus::Cancelled => 0,
+        TaskStatus::InProgress | TaskStatus::Completed | TaskStatus::Failed => 1,
+    };
+    record
 }
 
 fn column_values(task: &Task) -> Columns<Value<'_>> {
@@ -164,11 +187,9 @@ fn column_values(task: &Task) -> Columns<Value<'_>> {
         updated_at,
         ended_at,
         progress,
-        direct_deadline_at,
         queue,
     } = task;
 
-    let links = queue.as_ref().map(|record| &record.links);
     Columns {
         id: (*id).into(),
         client: (*client).into(),
@@ -182,12 +203,11 @@ fn column_values(task: &Task) -> Columns<Value<'_>> {
         tags: (!tags.is_empty()).then(|| Json::from_value(tags)).into(),
         hiring: (*hiring).into(),
         created_at: (*created_at).into(),
-        direct_deadline_at: (*direct_deadline_at).into(),
         price: (*price).into(),
         fee: (*fee).into(),
         parent: task.parent().into(),
-        root: links.and_then(TaskLinks::root).into(),
-        conversation: links.and_then(|links| links.conversation).into(),
+        root: queue.links.root().into(),
+        conversation: queue.links.conversation.into(),
         status: status.as_str().into(),
         provider: (*provider).into(),
         output: output.as_ref().into(),
@@ -203,8 +223,8 @@ fn column_values(task: &Task) -> Columns<Value<'_>> {
             .as_ref()
             .and_then(|progress| progress.message.as_ref())
             .into(),
-        queue: queue.as_ref().map(Json::from_value).into(),
-        flags: flags::of(queue.as_deref()).into(),
+        queue: Json::from_value(queue).into(),
+        flags: flags::of(queue).into(),
     }
 }
 
@@ -310,7 +330,7 @@ pub fn charge_values(task: &Task) -> Vec<Value<'_>> {
     Vec::from(values![
         task.id,
         task.updated_at,
-        task.queue.as_ref().map(Json::from_value),
-        flags::of(task.queue.as_deref())
+        Json::from_value(&task.queue),
+        flags::of(&task.queue)
     ])
 }

@@ -34,6 +34,9 @@ pub enum TaskFlag {
     Retry = 1 << 12,
     /// Each claim of the task wakes its parent.
     WakesParent = 1 << 13,
+    /// The task needs no worker, because its provider runs it, or will begin it, without asking for a
+    /// claim.
+    RunsUnclaimed = 1 << 14,
 }
 
 impl TaskFlag {
@@ -44,15 +47,13 @@ impl TaskFlag {
 }
 
 /// Returns the value of the column for a task with this record.
-pub fn of(record: Option<&QueueRecord>) -> i64 {
-    let Some(record) = record else {
-        return 0;
-    };
-
+pub fn of(record: &QueueRecord) -> i64 {
     let QueueRecord { links, waits, .. } = record;
     let asks_owner = waits
         .questions()
         .any(|question| question.to == Some(Respondent::Owner));
+    let runs_unclaimed = record.has_unlimited_claim
+        || record.attempt == 0 && record.options.policy.may_run_unclaimed;
     let facts = [
         (TaskFlag::AsksOwner, asks_owner),
         (TaskFlag::AsksQuestion, !waits.open_questions.is_empty()),
@@ -67,6 +68,7 @@ pub fn of(record: Option<&QueueRecord>) -> i64 {
         (TaskFlag::Orphaned, waits.is_orphaned),
         (TaskFlag::Paused, waits.paused_at.is_some()),
         (TaskFlag::Retry, record.retry_of.is_some()),
+        (TaskFlag::RunsUnclaimed, runs_unclaimed),
         (TaskFlag::WakesParent, record.wakes_parent),
     ];
     facts

@@ -21,24 +21,24 @@ use crate::types::{HiringFilter, PageRequest, ResultPage};
 pub const HIRING_COLUMNS: &str =
     "id, user_id, client, agent, agent_did, task, created_at, updated_at, status";
 
-/// Adds a task and its hiring, if any.
+/// Adds a task and its hiring, if any. Returns the task's position if it waits in a lane.
 pub async fn create_task(
     sql: &Sql<'_>,
     task: &Task,
     hiring: Option<&Hiring>,
-) -> Result<(), SqlFailure> {
+) -> Result<Option<i64>, SqlFailure> {
     // `create_job` needs a lower bound on the positions in the task's queue. None is known here, so
     // pass the lowest possible position, `LANE_START.0`.
-    Box::pin(create_job(
+    let position = Box::pin(create_job(
         sql,
         Job::new_task(Arc::new(task.clone())),
         LANE_START.0,
     ))
     .await?;
-    match hiring {
-        Some(hiring) => insert_hiring(sql, hiring).await,
-        None => Ok(()),
+    if let Some(hiring) = hiring {
+        insert_hiring(sql, hiring).await?;
     }
+    Ok(position)
 }
 
 fn read_hiring(row: &mut Row<'_>) -> Result<Hiring, SqlFailure> {

@@ -1,4 +1,4 @@
-//! Looks up the idempotency keys of new queued tasks.
+//! Looks up the idempotency keys of new tasks.
 //! The column `tasks.request` holds the hash of the key.
 
 use std::collections::HashSet;

@@ -19,7 +19,6 @@ mod tag_index;
 
 use std::collections::HashMap;
 
-use muster_protocol::base::idempotency::KEY_RETENTION_MS;
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::queues::batch::ClaimHeartbeat;
@@ -27,15 +26,12 @@ use muster_protocol::tasks::lifecycle::event::JobEffect;
 use muster_protocol::tasks::lifecycle::history;
 use muster_protocol::tasks::lifecycle::job::Job;
 use muster_protocol::tasks::record::Task;
-use muster_protocol::tasks::repeated_key::erased_key_error;
 use muster_protocol::webhooks::WebhookEvent;
 
-use super::erased_keys::SELECT_REMEMBERED;
 use super::{cleanups, columns, events, reads, retries, retry_overlaps, rules_version, steps};
-use crate::StoreError;
 use crate::append::checkpoints;
 use crate::logs::journals;
-use crate::sql::{CombinedWrites, Dialect, Row, Sql, SqlFailure, values};
+use crate::sql::{CombinedWrites, Dialect, Sql, SqlFailure, values};
 use crate::tables::agents::outcomes;
 use crate::tables::agents::outcomes::OutcomeSnapshot;
 use crate::tables::money::ledger;
@@ -50,8 +46,9 @@ pub struct QueueWriteContext<'a> {
     /// This node's heartbeat, which keeps the claims of its connected workers valid.
     pub heartbeat: Option<&'a ClaimHeartbeat>,
     /// What the caller has assumed about the rules and webhooks, based on its cache. The write
-    /// verifies these assumptions. If this is `None`, the write reads the facts instead, which
-    /// costs an extra round trip.
+    /// verifies these assumptions. If this is `None`, the write reads whether any webhook exists,
+    /// which costs an extra round trip. It must then only create tasks, because the check of the
+    /// rules' version also keeps a change of the rules from counting a task that is ending.
     pub assumptions: Option<CachedAssumptions>,
     pub outcomes: OutcomeSnapshot,
 }
@@ -141,17 +138,9 @@ async fn write_common_rows(
         has_webhooks,
     }) = queue.assumptions
     else {
-        // A concurrent change to the rules (the owners' limits on tasks) counts the open tasks, and
-        // must not count a task that this transaction ends. So if a task has ended, read the
-        // version of the rules. The value is not used, but the read takes a lock that makes the two
-        // transactions run one after the other.
-        let version = if jobs.iter().any(Job::has_just_ended) {
-            rules_version::VERSION
-        } else {
-            "0"
-        };
-
-        return run_with_checks(sql, &writes, jobs, version, now).await;
+        let query = format!("SELECT EXISTS ({})", webhooks::SELECT_ANY_WEBHOOK);
+        let has_webhooks: Option<bool> = writes.run_with(sql, &query, |row| row.take()).await?;
+        return Ok(has_webhooks.unwrap_or(false));
     };
 
     let mut condition = format!("{} = ?1", rules_version::VERSION);
@@ -167,44 +156,6 @@ async fn write_common_rows(
     Ok(has_webhooks)
 }
 
-/// Runs the writes of a transaction that has no cached facts, and returns whether any webhook exists.
-/// The same statement evaluates `version`, and looks up the key of a new direct task.
-///
-/// # Errors
-/// Fails with `answer_not_kept` if an erased task had that key.
-async fn run_with_checks(
-    sql: &Sql<'_>,
-    writes: &CombinedWrites<'_>,
-    jobs: &[Job],
-    version: &str,
-    now: Timestamp,
-) -> Result<bool, SqlFailure> {
-    let mut is_key_erased = "false".to_owned();
-    let mut parameters = Vec::new();
-    if let [job] = jobs
-        && job.is_direct()
-        && let Some(task) = &job.as_created
-        && let Some(key) = &task.payment.request_hash
-    {
-        is_key_erased = format!("EXISTS ({SELECT_REMEMBERED})");
-        parameters.extend(values![key, now.plus_ms(-KEY_RETENTION_MS)]);
-    }
-
-    let query = format!(
-        "SELECT EXISTS ({}), {is_key_erased}, {version}",
-        webhooks::SELECT_ANY_WEBHOOK
-    );
-    let read = |row: &mut Row<'_>| Ok((row.take()?, row.take()?));
-    let found: Option<(bool, bool)> = writes.run_with(sql, &query, &parameters, read).await?;
-
-    let (has_webhooks, reuses_erased_key) = found.unwrap_or_default();
-    if reuses_erased_key {
-        let refusal = Box::new(erased_key_error());
-        return Err(StoreError::Refused(refusal).into());
-    }
-    Ok(has_webhooks)
-}
-
 /// Returns whether the job has only two kinds of change: charges by its provider (the agent that
 /// does the work) and new step records. There must be at least one charge.
 fn has_only_charged(job: &Job) -> bool {
@@ -216,10 +167,11 @@ fn has_only_charged(job: &Job) -> bool {
 }
 
 fn write_tasks<'a>(dialect: Dialect, jobs: &'a [Job], writes: &mut CombinedWrites<'a>) {
-    // On PostgreSQL, create the stream's row together with every queued task. A batch must lock a
+    // On PostgreSQL, create the stream's row together with every open task. A batch must lock a
     // task's stream before the task itself, and can only lock a row that exists.
-    let has_stream =
-        |job: &Job| job.last_seq.is_some() || dialect == Dialect::Postgres && !job.is_direct();
+    let has_stream = |job: &Job| {
+        job.last_seq.is_some() || dialect == Dialect::Postgres && !job.state.status().is_final()
+    };
     let new_tasks = || changed_tasks(jobs).filter(|(job, _)| job.as_created.is_some());
     let existing_tasks = || changed_tasks(jobs).filter(|(job, _)| job.as_created.is_none());
     writes.add(
@@ -247,10 +199,11 @@ fn write_tasks<'a>(dialect: Dialect, jobs: &'a [Job], writes: &mut CombinedWrite
     // stream gets a higher epoch, so the store then rejects writes from the node that created the
     // stream.
     writes.add(
-        "INSERT INTO streams (task, epoch, first_seq, last_seq, producer_node) VALUES (?1, ?2, 1, 0, ?3)",
-        new_tasks().filter(|(job, _)| has_stream(job)).map(|(job, _)| {
+        "INSERT INTO streams (task, epoch, first_seq, last_seq, producer_node, closed) VALUES (?1, ?2, 1, 0, ?3, ?4)",
+        new_tasks().filter(|(job, _)| has_stream(job)).map(|(job, task)| {
             let owner = job.stream_owner.as_deref();
-            Vec::from(values![job.id, owner.map_or(0, |_| CREATED_EPOCH), owner])
+            let epoch = owner.map_or(0, |_| CREATED_EPOCH);
+            Vec::from(values![job.id, epoch, owner, task.status.is_final()])
         }),
     );
 

@@ -33,58 +33,37 @@ pub(crate) mod steps;
 pub(crate) mod stopping;
 pub(crate) mod stream_output;
 pub(crate) mod task_messages;
+#[cfg(test)]
+mod tests;
 pub mod waits;
 pub(crate) mod writes;
 
 use std::sync::Arc;
 
-use muster_protocol::base::error_code::ErrorCode;
 use muster_protocol::base::ids::{HiringId, TaskId};
-use muster_protocol::base::time::Timestamp;
 use muster_protocol::tasks::hiring::Hiring;
 use muster_protocol::tasks::lifecycle::state::JobState;
 use muster_protocol::tasks::record::payment::RequestHash;
 use muster_protocol::tasks::record::{Task, TaskMessage, TimelineEntry};
 
 use crate::sql::{transaction, values};
-use crate::types::{FinishTask, HiringFilter, PageRequest, ReassignTask, ResultPage, TaskFilter};
-use crate::{Backend, Store, StoreError, StoreResult};
+use crate::types::{HiringFilter, PageRequest, ResultPage, TaskFilter};
+use crate::{Backend, Store, StoreResult};
 
 impl Store {
-    /// Atomically adds a task and its hiring, if any, and moves its price into escrow
-    /// (`Task::entries_at_creation`). Fails with `AlreadyExists` if its idempotency key has already
-    /// created a task. A direct task without a hiring is refused with `held_by_rule` if only the queue can
-    /// enforce a rule that applies to it.
-    pub async fn create_task(&self, task: Task, hiring: Option<Hiring>) -> StoreResult<()> {
+    /// Atomically adds a task, its queue entry and its hiring, if any, and moves its price into
+    /// escrow (`Task::entries_at_creation`). Fails with `AlreadyExists` if its idempotency key has
+    /// already created a task. Returns the task's position if it waits in a lane.
+    pub async fn create_task(
+        &self,
+        task: Task,
+        hiring: Option<Hiring>,
+    ) -> StoreResult<Option<i64>> {
         let task = Arc::new(task);
-        let rules = self.rules.clone();
-        // The task is stored in one transaction with its hiring, if it has one.
         self.write_submission(
             task.clone(),
-            transaction!(|sql| {
-                let is_direct = task.queue.is_none() && hiring.is_none();
-                if is_direct && rules.get().needs_queue(&task, task.created_at) {
-                    return Err(StoreError::Refused(Box::new(ErrorCode::HeldByRule.into())).into());
-                }
-                hirings::create_task(sql, &task, hiring.as_ref()).await
-            }),
+            transaction!(|sql| hirings::create_task(sql, &task, hiring.as_ref()).await),
         )
-        .await
-    }
-
-    /// Returns up to `limit` open direct tasks whose default deadline has passed.
-    pub async fn overdue_direct_tasks(
-        &self,
-        now: Timestamp,
-        limit: usize,
-    ) -> StoreResult<Vec<TaskId>> {
-        let query = "SELECT id FROM tasks INDEXED BY tasks_by_direct_deadline
-            WHERE direct_deadline_at IS NOT NULL AND queue IS NULL AND ended_at IS NULL AND direct_deadline_at <= ?1
-            ORDER BY direct_deadline_at LIMIT ?2";
-        self.read(transaction!(|sql| {
-            sql.many(query, &values![now, limit], |row| row.take())
-                .await
-        }))
         .await
     }
 
@@ -172,29 +151,6 @@ impl Store {
         } else {
             self.read_list(read_page).await
         }
-    }
-
-    /// Ends a pending or running task, settles its escrow and updates its provider's statistics.
-    /// Fails with `Fenced` if another node has taken over the stream, or if some chunks are not
-    /// stored.
-    pub async fn finish_task(&self, finish: FinishTask) -> StoreResult<Task> {
-        // Output that was already appended to the task's stream must be stored before the task
-        // ends.
-        self.write_after_appends(
-            finish.task,
-            transaction!(|sql| writes::finish_task(sql, &finish).await),
-        )
-        .await
-    }
-
-    /// Moves a pending task and its hiring to another provider. Fails with `Fenced` if another node
-    /// has taken over the stream.
-    pub async fn reassign_task(&self, reassign: ReassignTask) -> StoreResult<Task> {
-        self.write_after_appends(
-            reassign.task,
-            transaction!(|sql| writes::reassign_task(sql, &reassign).await),
-        )
-        .await
     }
 
     /// A task's events, oldest first.

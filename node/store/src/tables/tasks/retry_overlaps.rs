@@ -43,9 +43,7 @@ async fn overlapping_retry(
     retry: &Task,
 ) -> Result<Option<TaskId>, SqlFailure> {
     let mut tasks = vec![original];
-    if let Some(record) = &retry.queue {
-        tasks.extend(&record.links.ancestors);
-    }
+    tasks.extend(&retry.queue.links.ancestors);
 
     for task in tasks {
         if let Some(other) = retries::other_open_retry(sql, task, retry.id).await? {

@@ -1,5 +1,5 @@
 //! Detects that the rules have changed since a node cached them, by comparing version numbers. The
-//! statement that saves queued tasks also reads the version.
+//! statement that saves a batch's tasks also reads the version.
 
 use crate::StoreError;
 use crate::sql::SqlFailure;

@@ -235,9 +235,7 @@ async fn list_parked(
 
     let read_if_listed = |_, row: &mut Row<'_>| {
         let task = read_task(row)?;
-        let Some(record) = &task.queue else {
-            return Ok(None);
-        };
+        let record = &task.queue;
 
         let is_owners_task = owner.is_some() && task.client_owner == owner;
         let mut allowed_agents = record.options.agents.iter().flatten();

@@ -42,7 +42,7 @@ use crate::{Store, StoreResult};
 /// The placeholder for a corrupt server part.
 const LOST_PART: &str = r#"{"type":"data","data":{},"id":"lost","name":"chunks_lost"}"#;
 
-/// Writes those effects of a job (a queued task) that are stored outside the task's row. Call this
+/// Writes those effects of a job that are stored outside the task's row. Call this
 /// before saving the job itself, because saving the job closes the stream if the task has ended.
 pub async fn save(sql: &Sql<'_>, job: &mut Job, now: Timestamp) -> Result<(), SqlFailure> {
     let is_restarting = job.restarts_after_reassignment();

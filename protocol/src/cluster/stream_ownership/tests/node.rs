@@ -236,7 +236,7 @@ impl Node {
                 self.append(key.clone(), Producer::Local(key), around);
             }
             Command::Write(key) => {
-                let request = StreamRequest::Emit {
+                let request = StreamRequest {
                     by: AgentId::from_bytes([1; 16]),
                     chunk: WireNewChunk::new(new_chunk(&key), SmolStr::default),
                 };
@@ -259,8 +259,7 @@ impl Node {
         if let Some(stream) = &mut self.stream
             && let StreamPeerMessage::Request {
                 number,
-                request: StreamRequest::Emit { chunk, .. },
-                ..
+                request: StreamRequest { chunk, .. },
             } = &packet.message
             && stream
                 .ownership

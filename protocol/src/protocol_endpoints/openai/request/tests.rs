@@ -170,7 +170,7 @@ fn departs(request: &CompletionRequest, is_trusted: bool) -> bool {
         input: Json::from_value(&input),
         ..task_asking(json!([]))
     };
-    task.queue.as_mut().unwrap().links.has_chat_input = true;
+    task.queue.links.has_chat_input = true;
 
     let again = wait(json!({ "id": "again", "kind": "tool", "call": "d" }));
     let output = json!([
@@ -271,7 +271,7 @@ fn a_file_that_the_task_has_as_a_reference_is_compared_as_it_was_sent() {
         input: Json::from_value(&input),
         ..task_asking(json!([]))
     };
-    task.queue.as_mut().unwrap().links.has_chat_input = true;
+    task.queue.links.has_chat_input = true;
     let locate = json!({ "type": "tool_call", "id": "c", "name": "locate", "arguments": "{}" });
     let written = parts(json!([locate, wait(client_tool())]));
     assert!(!read(with_image(PNG).into()).differs_from(&task, &written, true));

@@ -46,7 +46,7 @@ fn task() -> Task {
     task.input = Json::from_value(&worker_input(
         &sending(&[user("hi")]).first_turn(true).unwrap(),
     ));
-    task.queue.as_mut().unwrap().links.has_chat_input = true;
+    task.queue.links.has_chat_input = true;
     task
 }
 

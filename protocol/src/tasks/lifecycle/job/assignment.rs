@@ -74,10 +74,9 @@ impl Job {
     /// must get the same user as the attempt that wrote its step records, so they fix the value.
     pub fn set_untrusted_user(&mut self, is_untrusted: bool) {
         if let JobSubject::Task(task) = &mut self.subject
-            && let Some(record) = &mut task.queue
-            && record.replay.is_none()
+            && task.queue.replay.is_none()
         {
-            record.has_untrusted_user = is_untrusted;
+            task.queue.has_untrusted_user = is_untrusted;
         }
     }
 

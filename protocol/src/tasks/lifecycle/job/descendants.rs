@@ -57,10 +57,8 @@ impl Job {
 
     /// Records that the task has cleanups, because it has adopted the undos of its descendants.
     pub fn note_adopted_undos(&mut self) {
-        if let JobSubject::Task(task) = &mut self.subject
-            && let Some(record) = &mut task.queue
-        {
-            record.has_cleanups = true;
+        if let JobSubject::Task(task) = &mut self.subject {
+            task.queue.has_cleanups = true;
         }
     }
 }

@@ -108,9 +108,8 @@ impl Job {
         self.state.waits.prerequisite = None;
 
         // The task may also have a delay of its own, which has not passed yet.
-        if let JobSubject::Task(task) = &mut self.subject
-            && let Some(record) = &mut task.queue
-        {
+        if let JobSubject::Task(task) = &mut self.subject {
+            let record = &mut task.queue;
             record.available_at = record.available_at.max(now);
             self.state.phase = JobPhase::Delayed(record.available_at);
         }

@@ -20,10 +20,8 @@ impl Job {
 
     /// Records that this side's worker has saved progress.
     pub fn set_progress_owner(&mut self, owner: Side, now: Timestamp) {
-        if let JobSubject::Task(task) = &mut self.subject
-            && let Some(record) = &mut task.queue
-        {
-            record.progress_owner = Some(owner);
+        if let JobSubject::Task(task) = &mut self.subject {
+            task.queue.progress_owner = Some(owner);
             self.update_task(&[], now);
         }
     }

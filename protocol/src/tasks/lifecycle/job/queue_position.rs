@@ -1,7 +1,7 @@
 //! A job's position in its lane.
 //!
-//! A job's `placement` says whether it has a row in the queue table: `Stored` has a row, `Absent`
-//! has none, and `Direct` bypasses the queues.
+//! A job's `placement` says whether it has a row in the queue table: `Stored` has a row, and
+//! `Absent` has none.
 
 use super::{Job, QueuePlacement};
 use crate::base::idempotency::derive_id;
@@ -57,7 +57,6 @@ impl Job {
     #[must_use]
     pub fn is_entry_stale(&self) -> bool {
         match &self.placement {
-            QueuePlacement::Direct => false,
             QueuePlacement::Absent { .. } => true,
             QueuePlacement::Stored(entry) => {
                 entry.state != self.state
@@ -71,7 +70,6 @@ impl Job {
     #[must_use]
     pub fn position(&self) -> Option<i64> {
         let position = match &self.placement {
-            QueuePlacement::Direct => None,
             QueuePlacement::Absent { position, .. } => *position,
             QueuePlacement::Stored(entry) if entry.lane == self.entry_lane() => entry.position,
             QueuePlacement::Stored(_) => None,
@@ -86,7 +84,7 @@ impl Job {
     /// Returns whether the job has begun to wait for a worker or a rule, and has no position yet.
     #[must_use]
     pub fn needs_position(&self) -> bool {
-        self.is_waiting_in_lane() && !self.is_direct() && self.position().is_none()
+        self.is_waiting_in_lane() && self.position().is_none()
     }
 
     /// Discards the job's stored position, so that it gets a new position at the front of its lane.
@@ -103,10 +101,9 @@ impl Job {
     /// jobs of different groups are interleaved.
     #[must_use]
     pub fn fairness_group(&self) -> [u8; 16] {
-        let queued_task = self.task().zip(self.record());
         let fair_tag = self.state.fair_tag.as_deref();
-        let group = queued_task.map_or(self.lane, |(task, record)| {
-            position::fairness_group(task, record.options.audience, fair_tag)
+        let group = self.task().map_or(self.lane, |task| {
+            position::fairness_group(task, task.queue.options.audience, fair_tag)
         });
         if self.entry_lane() == self.lane {
             group

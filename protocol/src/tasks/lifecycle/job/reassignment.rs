@@ -62,12 +62,23 @@ impl Job {
         }
     }
 
+    /// Completes the effect of a reassignment. Call this before the task gets its new provider.
+    pub(super) fn note_former_provider(&self, effects: &mut [JobEffect]) {
+        let Some(task) = self.task() else { return };
+        for effect in effects {
+            if let JobEffect::Reassigned {
+                former_provider, ..
+            } = effect
+            {
+                *former_provider = task.provider;
+            }
+        }
+    }
+
     /// Returns whether this transaction has reassigned the task, and must delete what the former
     /// provider has saved.
     #[must_use]
-    pub fn restarts_after_reassignment(&self) -> bool {
-        let is_reassignment = |effect: &JobEffect| matches!(effect, JobEffect::Reassigned { .. });
+    pub const fn restarts_after_reassignment(&self) -> bool {
         self.has_discarded_progress
-            || (self.is_direct() && self.effects.iter().any(is_reassignment))
     }
 }

@@ -41,9 +41,7 @@ impl Job {
                 .record()
                 .is_some_and(|record| self.state.version > record.version());
         let previous_count = self.state.completed_steps.replace(completed_count);
-        // Stop if nothing has changed. Also stop for a direct task, which bypasses the queues and
-        // has no queue state to update.
-        if previous_count == Some(completed_count) && !needs_newer_version || self.is_direct() {
+        if previous_count == Some(completed_count) && !needs_newer_version {
             return;
         }
 
@@ -58,9 +56,7 @@ impl Job {
         let JobSubject::Task(task) = &mut self.subject else {
             return;
         };
-        let Some(record) = &mut task.queue else {
-            return;
-        };
+        let record = &mut task.queue;
 
         if needs_newer_version || record.replay.is_none() {
             record.replay = Some(ReplayRequirements {
@@ -99,10 +95,8 @@ impl Job {
     }
 
     fn copy_waits_to_record(&mut self) {
-        if let JobSubject::Task(task) = &mut self.subject
-            && let Some(record) = &mut task.queue
-        {
-            record.waits.clone_from(&self.state.waits);
+        if let JobSubject::Task(task) = &mut self.subject {
+            task.queue.waits.clone_from(&self.state.waits);
         }
     }
 }

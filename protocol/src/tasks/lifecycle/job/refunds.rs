@@ -44,7 +44,7 @@ impl Job {
                 }
             }
             PaymentAction::OpenDispute { reason, key_hash } => {
-                effects.extend(open_dispute(task, reason, *key_hash, now));
+                effects.push(open_dispute(task, reason, *key_hash, now));
                 self.state.phase = JobPhase::Disputed;
             }
             PaymentAction::WithdrawDispute => {
@@ -58,8 +58,7 @@ impl Job {
                 let status = TaskDisputeStatus::Decided;
                 effects.extend(close_dispute(task, status, Some(amount), now));
 
-                let record = task.queue.as_mut();
-                if let Some(dispute) = record.and_then(|record| record.dispute.as_mut()) {
+                if let Some(dispute) = &mut task.queue.dispute {
                     dispute.decided_by.clone_from(staff_name);
                 }
             }
@@ -101,7 +100,7 @@ impl Job {
             matches!(effect, JobEffect::Claimed(_) | JobEffect::Reassigned { .. })
         };
         let is_assigned = self.as_created.is_some() || self.effects.iter().any(is_assignment);
-        let is_known = self.record()?.disputes_allowed_by == Some(task.provider);
+        let is_known = task.queue.disputes_allowed_by == Some(task.provider);
         let has_payment = task.payment.escrow == EscrowState::Held && task.provider != NOBODY;
         (is_assigned && has_payment && !is_known).then_some(task.provider)
     }
@@ -110,28 +109,20 @@ impl Job {
     pub fn record_dispute_term(&mut self, provider_handlers: &Handlers) {
         if let JobSubject::Task(task) = &mut self.subject
             && provider_handlers.options_for(&task.capability).disputes
-            && let Some(record) = &mut task.queue
         {
-            record.disputes_allowed_by = Some(task.provider);
+            task.queue.disputes_allowed_by = Some(task.provider);
         }
     }
 }
 
 fn record_refund(task: &mut Task, order: &RefundOrder, now: Timestamp) -> JobEffect {
     let refund = task.plan_refund(order, now);
-    if let Some(record) = &mut task.queue {
-        record.refunded = record.refunded.saturating_add(refund.amount);
-    }
+    task.queue.refunded = task.queue.refunded.saturating_add(refund.amount);
     JobEffect::Refunded(Box::new(refund))
 }
 
-fn open_dispute(
-    task: &mut Task,
-    reason: &str,
-    key_hash: Option<u64>,
-    now: Timestamp,
-) -> Option<JobEffect> {
-    let record = task.queue.as_mut()?;
+fn open_dispute(task: &mut Task, reason: &str, key_hash: Option<u64>, now: Timestamp) -> JobEffect {
+    let record = &mut task.queue;
     record.dispute_key_hash = key_hash;
     record.dispute = Some(Box::new(TaskDispute {
         status: TaskDisputeStatus::Open,
@@ -141,7 +132,7 @@ fn open_dispute(
         awarded: None,
         decided_by: None,
     }));
-    Some(JobEffect::DisputeOpened)
+    JobEffect::DisputeOpened
 }
 
 /// Returns `None` if the task has no open dispute.
@@ -151,7 +142,7 @@ fn close_dispute(
     awarded: Option<Amount>,
     now: Timestamp,
 ) -> Option<JobEffect> {
-    let dispute = task.queue.as_mut()?.dispute.as_mut()?;
+    let dispute = task.queue.dispute.as_mut()?;
     if dispute.status != TaskDisputeStatus::Open {
         return None;
     }

@@ -60,12 +60,9 @@ impl Job {
         let JobSubject::Task(task) = &mut self.subject else {
             return;
         };
-        let Some(record) = &mut task.queue else {
-            return;
-        };
 
         let attempt = self.state.attempt;
-        record.named_worker = Some(Box::new(LastWorker {
+        task.queue.named_worker = Some(Box::new(LastWorker {
             agent,
             name: name.to_owned(),
             attempt,

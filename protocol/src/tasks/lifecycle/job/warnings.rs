@@ -11,7 +11,7 @@ use crate::tasks::record::{Task, TaskStatus};
 
 impl Job {
     /// Gives the task a warning, even if the task has ended. Does nothing if the task already has
-    /// the warning, or has no queue record.
+    /// the warning.
     pub fn warn(&mut self, warning: TaskWarning, now: Timestamp) {
         if self.store_warning(&warning) {
             self.update_task(&[], now);
@@ -148,9 +148,7 @@ impl Job {
         let JobSubject::Task(task) = &mut self.subject else {
             return false;
         };
-        let Some(record) = &mut task.queue else {
-            return false;
-        };
+        let record = &mut task.queue;
         if record.is_erased || !warning.fits_beside(&record.warnings) {
             return false;
         }

@@ -163,17 +163,23 @@ pub(super) fn apply_loss(
     let was_held = state
         .era
         .map_or(is_attempt_disowned, |entry| entry.was_held);
-    let has_no_worker_pool =
-        state.policy.has_named_provider && state.claim.is_none_or(|claim| claim.socket.is_none());
+    let has_no_worker_pool = state.has_provider_without_socket();
 
-    match loss.commit {
+    // The store does not know that the provider has begun, because that commit is lost too.
+    let has_lost_start = state.attempt == 0 && state.policy.may_run_unclaimed && loss.attempt > 0;
+    let commit = match loss.commit {
+        LostCommit::Work if has_lost_start => LostCommit::UnclaimedOutput,
+        commit => commit,
+    };
+
+    match commit {
         LostCommit::Cancellation => {
             claims::announce_revocation(state, effects, ClaimEndReason::Cancelled);
             ending::end(state, effects, now, TaskOutcome::cancelled(None), None);
         }
         // Only the nodes' evidence can decide on this report, so `check_event` handles it.
         LostCommit::Unknown => {}
-        LostCommit::DirectOutput if has_no_worker_pool && !has_restarted => {
+        LostCommit::UnclaimedOutput if has_no_worker_pool && !has_restarted => {
             fail_with_held_cleanups(state, effects, now, HoldCause::CommitsLost);
         }
         _ if !was_held => restart(state, effects, now, HoldCause::CommitsLost),

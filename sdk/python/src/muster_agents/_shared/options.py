@@ -105,7 +105,7 @@ class _Common(TypedDict, total=False):
     tasks.
     """
     provider_agent_id: str | None
-    """Sends the task directly to this agent. This is equivalent to passing the agent id as the target."""
+    """The only agent that may take the task. This is equivalent to passing the agent id as the target."""
     quiet_ms: int | None
     """The inactivity timeout for workers that use a WebSocket, in milliseconds.
 

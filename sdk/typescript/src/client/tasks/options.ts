@@ -86,7 +86,7 @@ interface CommonOptions {
    * not move your tasks ahead of anyone else's tasks.
    */
   priority?: Maybe<OneOf<"urgent" | "normal" | "idle">>;
-  /** Sends the task directly to this agent. This is equivalent to passing the agent id as the target. */
+  /** The only agent that may take the task. This is equivalent to passing the agent id as the target. */
   provider_agent_id?: Maybe<string>;
   /**
    * The inactivity timeout for workers that use a WebSocket, in milliseconds. If the worker sends nothing about the

@@ -16,11 +16,9 @@ use crate::tables::tasks::file_holds;
 
 /// Returns the ancestors that have the same owner as the task.
 fn own_ancestors(task: &Task) -> &[TaskId] {
-    let links = task.queue.as_ref().map(|record| &record.links);
-    links.map_or(&[], |links| {
-        let ancestors = links.ancestors.get(links.foreign_ancestor_count..);
-        ancestors.unwrap_or_default()
-    })
+    let links = &task.queue.links;
+    let ancestors = links.ancestors.get(links.foreign_ancestor_count..);
+    ancestors.unwrap_or_default()
 }
 
 /// Copies the oldest event that `task` awaits and may inherit. The task's root must be locked.

@@ -1,5 +1,5 @@
 //! Locks and reads jobs. A job's queue entry is in the table `work`, and `work.turn` is its
-//! position in the lane. A direct task has no queue entry.
+//! position in the lane.
 //!
 //! When jobs are requested by id, the transaction waits for their locks. To avoid deadlocks, it
 //! locks conversations, streams, root tasks, the tasks themselves and their queue entries, in that
@@ -28,6 +28,7 @@ use crate::tables::tasks::columns::{
     WITH_SMALL_INPUT, WITHOUT_INPUT, read_task, with_small_input_if,
 };
 use crate::tables::tasks::damaged;
+use crate::tables::tasks::flags::TaskFlag;
 
 /// Selects the tasks that the providers `?1` are working on.
 ///
@@ -36,6 +37,13 @@ use crate::tables::tasks::damaged;
 /// sorting, so the order has to come from an index.
 pub const IN_PROGRESS: &str = "SELECT id FROM tasks INDEXED BY tasks_by_provider_status
     WHERE provider = ANY(?1) AND status = 'in_progress' ORDER BY provider";
+
+/// Returns the SQL condition that the claim in a row of `work` can expire. `table` is the name that
+/// the query uses for `work`.
+pub fn is_renewable(table: &str) -> String {
+    let runs_unclaimed = TaskFlag::RunsUnclaimed.is_set("tasks");
+    format!("(SELECT NOT {runs_unclaimed} FROM tasks WHERE tasks.id = {table}.id)")
+}
 
 /// The size of a task's input. This file's queries select it after the task's columns. Both
 /// databases return the length without reading the value.
@@ -291,10 +299,11 @@ async fn lock_jobs_from(
 
 /// Locks the jobs that an agent holds with a lease. A lease lasts only as long as the worker keeps
 /// renewing it. A job can also be held for as long as the worker's socket is connected. Such a job
-/// names the server process in `holder`, and is left out.
+/// names the server process in `holder`, and is left out. So is a job with an unlimited claim.
 pub async fn lock_leased(sql: &Sql<'_>, agent: AgentId) -> Result<Vec<Job>, SqlFailure> {
     let condition = format!(
-        "id = ANY(ARRAY({IN_PROGRESS})) AND phase = 'claimed' AND holder IS NULL FOR UPDATE SKIP LOCKED"
+        "id = ANY(ARRAY({IN_PROGRESS})) AND phase = 'claimed' AND holder IS NULL AND {} FOR UPDATE SKIP LOCKED",
+        is_renewable("w")
     );
     let rows = QueueEntryRow::find(sql, &condition, &[Value::ids([agent])]).await?;
     let mut tasks = try_lock_tasks(sql, &rows, &WITHOUT_INPUT).await?;
@@ -327,48 +336,8 @@ async fn try_lock_tasks(
     Ok(tasks.into_iter().map(|row| (row.task.id, row)).collect())
 }
 
-/// Returns the SQL text after `FROM` that finds the direct tasks which a provider's workers may
-/// claim, oldest first. If another agent has offered a task to the provider (a handoff), the task
-/// is excluded until the provider accepts the offer.
-pub fn claimable_direct_sql(sql: &Sql<'_>, provider: &str) -> String {
-    let provider = match sql.dialect() {
-        Dialect::Sqlite => provider.to_owned(),
-        // The `ORDER BY provider` below is there to make PostgreSQL use the index by provider. With
-        // a plain `provider = ...`, the planner would know that all rows have the same provider,
-        // and would ignore the ordering. So write `provider = ANY(...)` instead.
-        Dialect::Postgres => format!("ANY(ARRAY[{provider}])"),
-    };
-    format!(
-        "tasks INDEXED BY tasks_unqueued WHERE provider = {provider} AND status = 'pending' AND queue IS NULL
-        AND NOT EXISTS (SELECT 1 FROM handoffs WHERE handoffs.task = tasks.id AND accepted_at IS NULL) ORDER BY provider, id"
-    )
-}
-
-/// Locks the oldest direct tasks that a provider's workers may claim.
-pub async fn lock_claimable_direct(
-    sql: &Sql<'_>,
-    provider: Lane,
-    limit: usize,
-) -> Result<Vec<Job>, SqlFailure> {
-    let lock = format!(
-        "SELECT {}, {INPUT_BYTES}, (SELECT 1 FROM handoffs WHERE handoffs.task = tasks.id LIMIT 1) IS NOT NULL
-        FROM {} LIMIT ?2 FOR NO KEY UPDATE SKIP LOCKED",
-        *WITH_SMALL_INPUT,
-        claimable_direct_sql(sql, "?1::uuid")
-    );
-
-    let read = |row: &mut Row<'_>| {
-        let job = LockedTaskRow::read(row)?.into_job(None);
-        Ok(Job {
-            is_accepted_handoff: row.take()?,
-            ..job
-        })
-    };
-    sql.many(&lock, &values![provider, limit], read).await
-}
-
-/// Locks and reads a task that is about to be ended or reassigned outside the queue's transactions.
-pub async fn lock_direct_task(sql: &Sql<'_>, id: TaskId) -> Result<Task, SqlFailure> {
+/// Locks and reads a task, without locking its stream or its queue entry.
+pub async fn lock_task(sql: &Sql<'_>, id: TaskId) -> Result<Task, SqlFailure> {
     sql.one(
         &format!(
             "SELECT {} FROM tasks WHERE id = ?1 FOR NO KEY UPDATE",
@@ -378,24 +347,6 @@ pub async fn lock_direct_task(sql: &Sql<'_>, id: TaskId) -> Result<Task, SqlFail
         read_task,
     )
     .await
-}
-
-/// Locks the pending tasks among `ids`, and reads them without their inputs.
-pub async fn lock_pending(sql: &Sql<'_>, ids: Vec<TaskId>) -> Result<Vec<Job>, SqlFailure> {
-    let lock = format!(
-        "SELECT {}, {INPUT_BYTES} FROM tasks WHERE id = ANY(?1) AND status = 'pending' ORDER BY id FOR NO KEY UPDATE",
-        *WITHOUT_INPUT
-    );
-    let read = |row: &mut Row<'_>| {
-        let LockedTaskRow {
-            task, input_bytes, ..
-        } = LockedTaskRow::read(row)?;
-        Ok(Job {
-            input_bytes,
-            ..Job::direct(task)
-        })
-    };
-    sql.many(&lock, &[Value::ids(ids)], read).await
 }
 
 /// Reads the small inputs that were omitted when the jobs were locked. They are needed because the

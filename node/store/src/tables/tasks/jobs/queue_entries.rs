@@ -131,9 +131,8 @@ pub fn write<'a>(
     for job in jobs {
         let position = job.position().or_else(|| positions.get(&job.id).copied());
         match (&job.placement, job.state.phase) {
-            // A direct task is addressed to one agent and never has an entry. A job that ends
-            // before its entry is first stored needs none either.
-            (QueuePlacement::Direct, _) | (QueuePlacement::Absent { .. }, JobPhase::Ended(_)) => {}
+            // A job that ends before its entry is first stored needs none.
+            (QueuePlacement::Absent { .. }, JobPhase::Ended(_)) => {}
             (QueuePlacement::Absent { owner, .. }, _) => {
                 inserts.push(insert_values(job, position, *owner))
             }

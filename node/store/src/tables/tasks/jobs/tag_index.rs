@@ -15,9 +15,8 @@ use crate::sql::{CombinedWrites, values};
 type TagId = [u8; 16];
 
 fn tags_at_creation(task: &Task) -> impl Iterator<Item = TagId> {
-    let record = task.queue.as_deref();
-    let chain = record.and_then(|record| record.post_chain.as_ref());
-    let agreement = record.and_then(|record| record.agreement);
+    let chain = task.queue.post_chain.as_ref();
+    let agreement = task.queue.agreement;
     task.tags
         .iter()
         .map(|(name, value)| tag_id(name, value))
@@ -53,11 +52,8 @@ fn tags_of(job: &Job) -> Vec<TagId> {
     }
 
     let is_waiting = job.state.phase != JobPhase::Claimed && !task.status.is_final();
-    if let Some(record) = &task.queue
-        && !record.recent_workers.is_empty()
-        && is_waiting
-        && job.is_entry_stale()
-    {
+    let record = &task.queue;
+    if !record.recent_workers.is_empty() && is_waiting && job.is_entry_stale() {
         let allowed = record.options.agents.iter().flatten();
         let agents = record.recent_workers.iter().chain(allowed);
         tags.extend(agents.map(|agent| tag_id(PARKED_FOR, &agent.to_string())));

@@ -16,7 +16,7 @@ use crate::append::steps::{self, hash_of};
 use crate::sql::{Row, Sql, SqlFailure, Value, values};
 use crate::types::TaskSteps;
 
-/// Loads the data that the locked jobs (queued tasks) need for the batch's events. One part is the
+/// Loads the data that the locked jobs need for the batch's events. One part is the
 /// older answers. The other is a summary of a task's steps, which is needed if an event may end the
 /// task's current attempt (one run by a worker).
 pub async fn load_step_data(

@@ -175,9 +175,8 @@ impl<'a> AnswerSearch<'a> {
             .collect();
         let mut read_from = 0;
         let mut lowest_part = 1;
-        if !wanted.is_empty()
-            && let Some(record) = reads::without_input(sql, task).await?.queue
-        {
+        if !wanted.is_empty() {
+            let record = reads::without_input(sql, task).await?.queue;
             wanted.retain(|id| record.waits.is_answered(id));
             read_from = i64::from(record.waits.server_part_count) + 1;
             lowest_part = lowest_part_of(&record.waits);

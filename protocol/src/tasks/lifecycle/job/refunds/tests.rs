@@ -46,9 +46,12 @@ impl Sale {
             job,
             entries: Vec::new(),
         };
-        let outcome = TaskOutcome::completed(Json::null());
-        sale.apply(&JobEvent::End(outcome, Some(SELLER)), 0)
-            .unwrap();
+        let completion = JobEvent::End {
+            outcome: TaskOutcome::completed(Json::null()),
+            by: Some(SELLER),
+            provider: None,
+        };
+        sale.apply(&completion, 0).unwrap();
         sale
     }
 
